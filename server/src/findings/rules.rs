@@ -19,6 +19,8 @@ const PIN_QUOTA_SHARE_MAX: f64 = 0.9;
 const MISS_FACTOR_MAX: f64 = 2.0;
 /// It also has to lose this share of all lookups, because doubling few misses costs little.
 const LOST_HIT_RATE_MIN: f64 = 0.05;
+/// A greater loss is always reported. If the sessions exceed the largest capacity of the curve too, that halves no misses.
+const LOST_HIT_RATE_MAX: f64 = 0.15;
 /// A capacity suffices if it has at most this many times the misses of the largest one.
 const SUFFICIENT_MISS_FACTOR: f64 = 1.25;
 /// Number of voters with which a group survives the loss of one.
@@ -216,13 +218,19 @@ impl ClusterFacts {
         let now = self.hit_rates.iter().find(|point| point.capacity_factor == 1.0)?;
         let best = self.hit_rates.last()?;
         let misses = |point: &v1::HitRatePoint| 1.0 - point.hit_rate;
-        if misses(now) < MISS_FACTOR_MAX * misses(best) || best.hit_rate - now.hit_rate < LOST_HIT_RATE_MIN {
+        let lost_hit_rate = best.hit_rate - now.hit_rate;
+        let has_many_misses =
+            misses(now) >= MISS_FACTOR_MAX * misses(best) && lost_hit_rate >= LOST_HIT_RATE_MIN;
+        if !has_many_misses && lost_hit_rate < LOST_HIT_RATE_MAX {
             return None;
         }
         let enough =
             self.hit_rates.iter().find(|point| misses(point) <= SUFFICIENT_MISS_FACTOR * misses(best))?;
+        // The curve does not show where the gain ends if it still rises at its last point.
+        let beyond =
+            if enough.capacity_factor == best.capacity_factor { ", and more may help further" } else { "" };
         Some(format!(
-            "the hit rate is {:.0}%; {} times the capacity, {:.1} GiB, would make it {:.0}%",
+            "the hit rate is {:.0}%; {} times the capacity, {:.1} GiB, would make it {:.0}%{beyond}",
             100.0 * now.hit_rate,
             enough.capacity_factor,
             enough.capacity_bytes as f64 / f64::from(1 << 30),
@@ -445,6 +453,11 @@ mod tests {
                 |facts| facts.hit_rates = curve([0.5, 0.7, 0.94]),
                 "cache_too_small",
                 "4.0 GiB, would make it 94%",
+            ),
+            (
+                |facts| facts.hit_rates = curve([0.3, 0.45, 0.62]),
+                "cache_too_small",
+                "62%, and more may help further",
             ),
         ];
         for (fault, code, text) in cases {

@@ -54,7 +54,7 @@ fn predicted_hit_rates(cluster: &TestCluster) -> Vec<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn size_predicts_that_twice_the_capacity_holds_the_prompts_of_all_nodes() {
+async fn size_and_doctor_predict_that_twice_the_capacity_holds_the_prompts_of_all_nodes() {
     // The prompts need 352 MiB, and the two nodes have 256 MiB.
     const PROMPTS: u64 = 44;
     const PROMPT_BLOCKS: usize = 512;
@@ -77,6 +77,13 @@ async fn size_predicts_that_twice_the_capacity_holds_the_prompts_of_all_nodes() 
     assert!(predicted[..3].iter().all(|hit_rate| *hit_rate < 0.2), "{predicted:?}");
     assert!(predicted[3..].iter().all(|hit_rate| (hit_rate - 2.0 / 3.0).abs() < 0.07), "{predicted:?}");
     hearth(&address, &["size"]).assert_printed(0, "512.0 MiB");
+
+    wait_until("doctor names the missing capacity", async || {
+        let findings = hearth(&address, &["doctor", "--only=cluster"]).unwrapped();
+        findings.contains("The sessions exceed the cache")
+            && findings.contains("2 times the capacity, 0.5 GiB")
+    })
+    .await;
 }
 
 /// The result of a replay on one cluster, in shares of the prompts' blocks.
