@@ -178,7 +178,8 @@ class Scheduler:
         else:
             tokens = self._decide_load(tracked) if may_load else self._refuse_load(tracked)
         if tokens is None:
-            self._waiting_prompts.postpone(tracked.name, time.monotonic())
+            if not tracked.load.waits_for_others:
+                self._waiting_prompts.postpone(tracked.name, time.monotonic())
             return None
 
         if tracked.calls.cached_lookup:

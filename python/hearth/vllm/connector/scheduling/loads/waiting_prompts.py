@@ -43,8 +43,8 @@ class WaitingPrompt:
     """The time of its next refresh."""
     is_next: bool = False
     """Whether it has been among the next requests, whose refreshes also prefetch."""
-    checkpoint_end: int | None = None
-    """The position of the last stored checkpoint; 0 without one, and `None` before the search."""
+    checkpoint_end: int = 0
+    """The position of the last checkpoint that is known to be stored; 0 without one."""
     refresh: Iterator[None] | None = None
     """The remaining steps of the running refresh."""
 
@@ -64,7 +64,7 @@ class WaitingPrompts:
         self._prompts[request.request_id] = WaitingPrompt(request, now, now + PAUSE_SECONDS_MIN)
 
     def postpone(self, name: str, now: float) -> None:
-        """Records that a request waits for its own lookup or claim, which needs no refresh."""
+        """Records that a request waits for its own lookup, which needs no refresh."""
         if prompt := self._prompts.get(name):
             prompt.began = now
 
@@ -102,17 +102,17 @@ class WaitingPrompts:
         keys = store.transfers.segment_keys(tracked, 0, ceil(last / store.geometry.segment_tokens))
         statuses = yield from self._keep(store.segments, keys, prompt)
 
-        if prompt.checkpoint_end is None:
-            stored_end = StoredPrompt(0, last, store.places, statuses).stored_end()
-            if store.shape.groups.needs_checkpoints:
-                ends = store.geometry.matches(0, min(last, stored_end + store.geometry.segment_tokens))
-            else:
-                ends = store.geometry.matches_in_segment(stored_end, last)
-            # The search is no use of the checkpoints, which would keep those of all earlier turns.
-            search = LookupChain(store.first_parts, store.transfers.checkpoint_keys(tracked, ends), is_use=False)
-            statuses = yield from self._look_up(search)
-            stored_ends = [end for end, status in zip(ends, statuses, strict=True) if status in TIERS_FASTEST_FIRST]
-            prompt.checkpoint_end = max(stored_ends, default=0)
+        # Each refresh searches for a later checkpoint, because that of the previous turn may be stored only by now.
+        stored_end = StoredPrompt(0, last, store.places, statuses).stored_end()
+        if store.shape.groups.needs_checkpoints:
+            ends = store.geometry.matches(prompt.checkpoint_end, min(last, stored_end + store.geometry.segment_tokens))
+        else:
+            ends = store.geometry.matches_in_segment(stored_end, last)
+        # The search is no use of the checkpoints, which would keep those of all earlier turns.
+        search = LookupChain(store.first_parts, store.transfers.checkpoint_keys(tracked, ends), is_use=False)
+        statuses = yield from self._look_up(search)
+        stored_ends = [end for end, status in zip(ends, statuses, strict=True) if status in TIERS_FASTEST_FIRST]
+        prompt.checkpoint_end = max(stored_ends, default=prompt.checkpoint_end)
         if prompt.checkpoint_end:
             yield from self._keep(store.checkpoints, store.transfers.checkpoint_keys(tracked, [prompt.checkpoint_end]), prompt)
 

@@ -93,6 +93,11 @@ class LoadMachine:
         return isinstance(self.state, Failed)
 
     @property
+    def waits_for_others(self) -> bool:
+        """Whether the lookup has ended, and the request waits for another request or engine."""
+        return isinstance(self.state, WaitingForClaim | WaitingForOtherLoad | WaitingForPages)
+
+    @property
     def loaded_end(self) -> int:
         """The planned end of the load; 0 without one."""
         return self.state.end if isinstance(self.state, Loading | Loaded) else 0
