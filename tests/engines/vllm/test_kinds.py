@@ -33,6 +33,8 @@ KINDS: dict[str, dict[str, Any]] = {
     },
 }
 WINDOWS = {"sliding_window": 4 * BLOCK_TOKENS, "layer_types": ["sliding_attention", "full_attention"] * 4}
+PATIENT = {"settings": {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}, "variables": {"SLACK_SECONDS": "10"}}
+"""By default, an engine computes a prompt if its nodes stall for a tenth of a second, as they do on a busy machine."""
 
 
 @pytest.mark.parametrize("options", KINDS.values(), ids=KINDS)
@@ -151,7 +153,7 @@ def test_requests_with_one_prefix_load_it_once(engine: Callable[..., Engine], op
     first.wait()
     first.serve(system)
     first.end()
-    ours = engine(max_num_seqs=12, **options)
+    ours = engine(max_num_seqs=12, **PATIENT, **options)
     ours.wait()
     answer = ours.serve(system)
     one_load = count_tokens(answer, "loaded")

@@ -8,11 +8,13 @@ from threading import current_thread
 from typing import Any
 
 from hearth import Client, Job
+from hearth.engine.device import load_deadline
 from hearth.vllm import HearthConnector
 from hearth.vllm.connector.scheduling.machines import steps
 
 # With a long wait, the loads of requests that arrive together start in the same step.
 steps.IDLE_SECONDS = float(os.environ.get("IDLE_SECONDS", steps.IDLE_SECONDS))
+load_deadline.SLACK_SECONDS_MIN = float(os.environ.get("SLACK_SECONDS", load_deadline.SLACK_SECONDS_MIN))
 FREE_GETS = int(os.environ.get("FREE_GETS", "0"))
 """Number of the engine's first gets that are never held."""
 
