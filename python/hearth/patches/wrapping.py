@@ -40,6 +40,8 @@ class Patches:
                 require_parameters(labels[name], original, partial(hook, original))
                 wrappers.append((owner, name, _wrap(original, hook)))
 
+        # The attributes of objects that the wrappers hide, such as the patches of another entry.
+        self._hidden = {wrapper: vars(owner)[name] for owner, name, wrapper in wrappers if name in vars(owner)}
         for owner, name, wrapper in wrappers:
             setattr(owner, name, wrapper)
         self._patches = patches
@@ -48,8 +50,11 @@ class Patches:
         """Removes the patches of objects, which would keep the engine's memory allocated. Classes and modules keep theirs."""
         for owner, name, _ in self._patches:
             if not inspect.isclass(owner) and not inspect.ismodule(owner):
-                vars(owner).pop(name, None)
+                wrapper = vars(owner).pop(name, None)
+                if wrapper in self._hidden:
+                    setattr(owner, name, self._hidden[wrapper])
         self._patches = ()
+        self._hidden = {}
 
 
 def _wrap(original: Callable[..., Any], hook: Callable[..., Any]) -> Callable[..., Any]:

@@ -49,6 +49,8 @@ def install_plugin() -> None:
     """
     watch_configuration()
     hide_hearth_from_embedding_inputs()
+    # The port must work even if Hearth is removed from the configuration, so that no process looks up its classes.
+    bind_events_port()
     with process_guards.RESERVATION:
         # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
         wrapper_class = import_module(".internals.owners", __name__).worker_wrapper_class()
@@ -118,7 +120,6 @@ def __getattr__(name: str) -> Any:
     join_logger("vllm")
     # `VLLM_PLUGINS` may exclude the plugin.
     hide_hearth_from_embedding_inputs()
-    # The port must work even if the engine serves without the store.
     bind_events_port()
     guard = Guard("vLLM")
     with guard:

@@ -13,7 +13,7 @@ from typing import Any
 from vllm.v1.request import Request
 
 from ..engine.interface import Guard
-from ..engine.reports.reporter import EngineReporter
+from ..engine.reports.problem_reporter import ProblemReporter
 from ..patches.table import VLLM_RESETS
 from ..patches.wrapping import Patch, Patches
 from .internals.owners import running_core
@@ -24,9 +24,12 @@ DRAIN_SECONDS_MAX = 30
 
 
 class ControlCalls:
-    """Observes the pauses of the engine that is being constructed, and prepares its resets."""
+    """Observes the pauses of the engine that is being constructed, and prepares its resets.
 
-    def __init__(self, reporter: EngineReporter, on_requeue: Callable[[Request], None] | None = None) -> None:
+    It outlasts an error of the adapter, because vLLM holds the pages of its steps even for a connector that does nothing.
+    """
+
+    def __init__(self, reporter: ProblemReporter, on_requeue: Callable[[Request], None] | None = None) -> None:
         """`on_requeue` is called for each request from which a reset has taken the pages of its load."""
         self._on_requeue = on_requeue
         self._guard = Guard("vLLM", consequence="may refuse to reset its cache while it has requests")

@@ -134,6 +134,15 @@ def test_patches_are_applied_once_and_can_be_removed():
     assert engine.first(1) == 1
 
 
+def test_the_removal_of_a_patch_keeps_an_earlier_one():
+    engine = Engine()
+    earlier = Patches(entry_with(), Patch(engine, "first", doubled))
+    Patches(entry_with(), Patch(engine, "first", lambda original, tokens: original(tokens) + 1)).remove()
+    assert engine.first(1) == 2
+    earlier.remove()
+    assert vars(engine) == {"_queue": []}
+
+
 @pytest.mark.parametrize(
     ("entry", "second_hook", "error"),
     [

@@ -348,11 +348,6 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
             r#"--role prefill -- vllm serve m --kv-transfer-config {"kv_connector":"NixlConnector","kv_role":"kv_consumer"}"#,
             "the engine has the other role",
         ),
-        (
-            "-- vllm serve m --kv-transfer-config.kv_connector NixlConnector \
-             --kv-transfer-config.kv_connector_extra_config.bidirectional_kv_xfer true",
-            "remove the key",
-        ),
         ("-- sglang serve m --hicache-write-policy write_back", "set it to write_through"),
         ("-- sglang serve m --hicache-storage-backend mooncake", "SGLang has one store"),
         ("-- sglang serve m --disable-radix-cache", "remove the flag"),

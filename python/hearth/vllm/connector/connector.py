@@ -26,6 +26,7 @@ from ...engine.reports.causes import EngineProblem, LostSaves
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
 from ...patches.table import VLLM_METRICS
+from ..control_calls import ControlCalls
 from ..fallback.neighbours import check_neighbours, connectors_of
 from ..internals.caches import stores_states
 from ..internals.configuration import check_release
@@ -85,6 +86,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         # Only the one for `role` is set, and neither after an error.
         self._scheduler: Scheduler | None = None
         self._worker: Worker | None = None
+        self._control_calls: ControlCalls | None = None
         # The requests that wait for a load and are in no plan yet.
         self._unplanned_loads: set[str] = set()
         # The requests that wait for pages, into which another connector fetches their prompts from a prefill engine.
@@ -94,9 +96,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._running_loads: set[str] = set()
         self._failed_loads: set[str] = set()
         with self._guard:
+            if role == KVConnectorRole.SCHEDULER:
+                self._control_calls = ControlCalls(self._problems, self._restart_load)
             check_supported(vllm_config, kv_cache_config)
             settings = Settings.read(vllm_config.kv_transfer_config.kv_connector_extra_config)
-            if role == KVConnectorRole.SCHEDULER:
+            if self._control_calls:
                 # Only the scheduler checks the release, so that the workers do not repeat its warning.
                 check_release()
                 # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
@@ -109,7 +113,12 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._is_in_multi_connector = transfer.kv_connector == "MultiConnector"
                 self._has_states = kv_cache_config.has_mamba_layers
                 self._scheduler = Scheduler(
-                    vllm_config, kv_cache_config, settings, self._guard, in_multi_connector=self._is_in_multi_connector
+                    vllm_config,
+                    kv_cache_config,
+                    settings,
+                    self._guard,
+                    self._control_calls,
+                    in_multi_connector=self._is_in_multi_connector,
                 )
             else:
                 enable_nan_counts(running_worker())
@@ -169,6 +178,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def shutdown(self) -> None:
         """Ends the transfers and the reports. vLLM calls this when the engine ends."""
         self._close_part()
+        if self._control_calls:
+            self._control_calls.close()
         self._problems.close()
 
     def _turn_off(self) -> None:
@@ -182,6 +193,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker = None
         if part:
             part.close()
+
+    def _restart_load(self, request: "Request") -> None:
+        if self._scheduler:
+            self._scheduler.restart_load(request)
 
     # Methods in the scheduler.
 
@@ -501,7 +516,7 @@ def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
 
 
 def check_transfer_config(transfer: KVTransferConfig) -> None:
-    """Rejects a `--kv-transfer-config` with which a miss would fail a request, or blocks are saved twice or wrongly."""
+    """Rejects a `--kv-transfer-config` with which a miss would fail a request, or blocks are saved twice."""
     if transfer.kv_load_failure_policy != "recompute":
         raise ConfigError(
             'HearthConnector needs "kv_load_failure_policy": "recompute" at the top level of --kv-transfer-config; a miss '
@@ -511,11 +526,6 @@ def check_transfer_config(transfer: KVTransferConfig) -> None:
     module_paths = [connector.get("kv_connector_module_path") for connector in connectors]
     if module_paths.count("hearth.vllm") > 1:
         raise ConfigError("a MultiConnector can have only one connector of hearth.vllm; remove the others")
-    if any(connector.get("kv_connector_extra_config", {}).get("bidirectional_kv_xfer") for connector in connectors):
-        raise ConfigError(
-            "with bidirectional_kv_xfer, this engine would share blocks that it got from an engine of unknown settings; "
-            "remove that key"
-        )
 
 
 def _register(connector: type) -> None:

@@ -89,16 +89,24 @@ class Scheduler:
     """Plans the transfers of all workers."""
 
     def __init__(
-        self, config: VllmConfig, cache: KVCacheConfig, settings: Settings, guard: Guard, *, in_multi_connector: bool = False
+        self,
+        config: VllmConfig,
+        cache: KVCacheConfig,
+        settings: Settings,
+        guard: Guard,
+        control_calls: ControlCalls,
+        *,
+        in_multi_connector: bool = False,
     ) -> None:
         """Patches the engine that is being constructed. After an error, the engine is unchanged.
 
-        `guard` receives the errors of `finish_step`. `in_multi_connector` is whether the connector is in a `MultiConnector`,
+        `guard` receives the errors of the patches. `in_multi_connector` is whether the connector is in a `MultiConnector`,
         whose other members may deliver blocks.
         """
         VLLM_CHECKPOINTS.check()
         self._config = config
         self._settings = settings
+        self._control_calls = control_calls
         self._is_in_multi_connector = in_multi_connector
         self._is_producer = config.kv_transfer_config.is_kv_producer
         self.only_decodes = in_multi_connector and not self._is_producer
@@ -132,12 +140,11 @@ class Scheduler:
 
         with ExitStack() as parts:
             self._client = parts.enter_context(AdapterClient(settings.addr, tls_dir=settings.tls_dir))
-            self._weights = parts.enter_context(closing(EngineWeights(config, settings, self._make_requests_stale)))
+            self._weights = parts.enter_context(closing(EngineWeights(config, settings, guard, self._make_requests_stale)))
             self._identity = self._weights.identity
             self._identity.attach(EpochWatcher(self._client), self._use_origin)
             self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
             self._identity.report_to(self._reporter, self._describe_layout)
-            self._control_calls = parts.enter_context(closing(ControlCalls(self._reporter, self._restart_load)))
             parts.enter_context(closing(FinalSteps(self._held_saves, self._reporter)))
             parts.callback(observe_step_outputs(self.finish_step, guard).remove)
             self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)
@@ -491,7 +498,7 @@ class Scheduler:
         """Records a reset of the engine's external caches as a possible change of its weights."""
         self._weights.record_external_reset()
 
-    def _restart_load(self, request: "Request") -> None:
+    def restart_load(self, request: "Request") -> None:
         """Lets a request begin again with a lookup, after a reset has taken the pages of its load."""
         tracked = self._tracked(request)
         self._admission.remove(tracked.name)

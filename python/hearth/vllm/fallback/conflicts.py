@@ -53,7 +53,9 @@ def _model_conflict(config: Any) -> tuple[str, str] | None:
         return "pipeline or prefill context parallelism of DeepSeek-V4.1", fix
 
     has_sparse_mla_kernel = os.environ.get(SPARSE_MLA_VARIABLE, "").lower() in ("1", "true")
-    if architecture.startswith("DeepseekV4") and has_sparse_mla_kernel and not exists(CANONICAL_FLAG):
+    # With a further connector or a cache in host memory, the engine loses that kernel without Hearth too.
+    is_only_connector = config.kv_transfer_config.kv_connector not in ("MultiConnector", "OffloadingConnector")
+    if architecture.startswith("DeepseekV4") and has_sparse_mla_kernel and is_only_connector and not exists(CANONICAL_FLAG):
         return f"{SPARSE_MLA_VARIABLE} for this model", "unset that variable, or upgrade vLLM"
 
     # The kernel of MiniMax M3 accepts this connector by its name, and thus Hearth's tier.

@@ -76,7 +76,10 @@ def _reason_against(connector: Connector) -> str | None:
     name = connector.get("kv_connector", "")
     if name not in PREFILL_CONNECTORS | STORE_CONNECTORS:
         return EXCLUSIVE_CONNECTORS.get(name, "Hearth does not know what it writes to the cache")
+    options = connector.get("kv_connector_extra_config", {})
     # vLLM replays windows only if all connectors request that. Hearth does not, because the replay changes responses.
-    if connector.get("kv_connector_extra_config", {}).get("rebuild_sliding_window"):
+    if options.get("rebuild_sliding_window"):
         return "Hearth would turn its rebuild_sliding_window off"
+    if options.get("bidirectional_kv_xfer"):
+        return "its bidirectional_kv_xfer delivers blocks from engines with unknown settings"
     return None

@@ -33,8 +33,6 @@ class NoConnector(MultiConnector):
         config.scheduler_config = copy(config.scheduler_config)
         config.scheduler_config.disable_hybrid_kv_cache_manager = True
         super().__init__(config, *args, **kwargs)
-        # HMA is vLLM's hybrid memory allocator, which manages several groups of layers. An idle connector supports it.
-        self._all_support_hma = True
         self._problems = ProblemReporter(lambda: names_of(vllm_config))
         self._problems.set_problem("adapter", self.problem)
         # The import of that module may be what has failed. Nothing is reserved then.
@@ -55,6 +53,10 @@ class NoConnector(MultiConnector):
     def only_restores_canonical_kv(cls, kv_transfer_config: Any) -> bool:
         """True, so that vLLM uses the same kernels as without a connector."""
         return True
+
+    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, None]:
+        """Keeps no pages of an ended request. Without members, `MultiConnector` would accept only one group of layers."""
+        return False, None
 
     def shutdown(self) -> None:
         """Ends the reports. vLLM calls this when the engine ends."""

@@ -110,10 +110,17 @@ class ChunkStore:
     """
 
     def __init__(
-        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: TierSettings, locality: Locality | None, guard: Guard
+        self,
+        offloading_spec: OffloadingSpec,
+        chunks: memoryview,
+        settings: TierSettings,
+        locality: Locality | None,
+        guard: Guard,
+        control_calls: ControlCalls,
     ) -> None:
         """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk. `guard` receives the errors of patches."""
         self._settings = settings
+        self._control_calls = control_calls
         self._chunks = np.asarray(chunks)
         self._chunk_bytes = self._chunks.strides[0]
         if self._chunk_bytes > BLOCK_BYTES_MAX:
@@ -162,14 +169,13 @@ class ChunkStore:
         # After an error, the engine is unchanged.
         with ExitStack() as parts:
             self._client = parts.enter_context(AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir))
-            weights = EngineWeights(config, self._settings, self._make_requests_stale, has_host_cache=True)
+            weights = EngineWeights(config, self._settings, guard, self._make_requests_stale, has_host_cache=True)
             self._weights = parts.enter_context(closing(weights))
             self._identity = self._weights.identity
             self._client.report_bandwidth(model, engine_id_of(config), rank)
             self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
             hints = FinishedHints(self._settings.save_timeout_ms, self._reporter.set_problem)
             self._finished_hints = parts.enter_context(closing(hints))
-            self._control_calls = parts.enter_context(closing(ControlCalls(self._reporter)))
             # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
             self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)
             parts.callback(observe_step_outputs(self._nan_reports.check, guard).remove)

@@ -21,6 +21,7 @@ from ...engine.interface import Guard, InterfaceError, require_members, require_
 from ...engine.reports.problem_reporter import ProblemReporter
 from ...errors import ConfigError
 from ...patches.table import VLLM_TIER
+from ..control_calls import ControlCalls
 from ..internals.configuration import check_release
 from ..names import names_of
 from ..settings import TierSettings
@@ -45,13 +46,17 @@ class HearthTier(IdleTier):
         self._guard = Guard("vLLM", self._close_store)
         self._guard.report_to(self._problems)
         self._store: ChunkStore | None = None
+        self._control_calls: ControlCalls | None = None
         with self._guard:
+            self._control_calls = ControlCalls(self._problems)
             check_release()
             settings = TierSettings.read(self._options)
             if settings.locality not in (None, "LOCAL", "REMOTE"):
                 raise ConfigError(f'locality of HearthTier is {settings.locality!r}; use "LOCAL" or "REMOTE"')
             self.locality = Locality(settings.locality) if settings.locality else None
-            self._store = ChunkStore(self._offloading_spec, self._primary_kv_view, settings, self.locality, self._guard)
+            self._store = ChunkStore(
+                self._offloading_spec, self._primary_kv_view, settings, self.locality, self._guard, self._control_calls
+            )
 
     @staticmethod
     def _check_interface() -> None:
@@ -140,6 +145,8 @@ class HearthTier(IdleTier):
     def shutdown(self) -> None:
         """Ends the transfers and the reports. vLLM calls this when the engine ends."""
         self._close_store()
+        if self._control_calls:
+            self._control_calls.close()
         self._problems.close()
 
     def _close_store(self) -> None:

@@ -21,7 +21,7 @@ from vllm.v1.request import Request
 from ...engine.identity.checksums import Checksums, combine_ranks
 from ...engine.identity.identity import EngineIdentity
 from ...engine.identity.weight_versions import WeightVersions
-from ...engine.interface import InterfaceError, require_members
+from ...engine.interface import Guard, InterfaceError, require_members
 from ...engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from ...patches.table import VLLM_WEIGHT_CHANGES
 from ...patches.wrapping import Patch, Patches
@@ -79,17 +79,19 @@ class EngineWeights:
     """
 
     def __init__(
-        self, config: VllmConfig, settings: Settings, on_stale: Callable[[], None], *, has_host_cache: bool = False
+        self, config: VllmConfig, settings: Settings, guard: Guard, on_stale: Callable[[], None], *, has_host_cache: bool = False
     ) -> None:
         """Begins to identify the weights, and watches the running engine.
 
-        `on_stale` is called on the engine's thread when all requests have become stale. `has_host_cache` is whether vLLM's
-        connector has a cache of its own, which only a reset of external caches empties.
+        `guard` receives the errors of the hooks, and must end all sharing, because a change may then be unrecorded. `on_stale`
+        is called on the engine's thread when all requests have become stale. `has_host_cache` is whether vLLM's connector has
+        a cache of its own, which only a reset of external caches empties.
 
         Raises:
             AttributeError: The engine lacks a method through which its weights can change.
             InterfaceError: Such a method has other parameters, or a worker cannot compute its checksums.
         """
+        self._guard = guard
         self._has_host_cache = has_host_cache
         self._harmless = HARMLESS_METHODS | set(settings.harmless)
         self._source = _source_of(config.model_config, config.load_config)
@@ -196,9 +198,10 @@ class EngineWeights:
     def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The hook for the scheduler's `schedule`, which plans a step. Applies new checksums before a request uses the store."""
         # The steps of a paused or sleeping engine only end transfers, and a trainer may still be writing.
-        if self._needs_checksums and self._core.scheduler.has_unfinished_requests() and not self._sleeping_memory():
-            self._needs_checksums = False
-            self.identity.record_checksums(self._try_checksums(), self._loaded_checksums)
+        with self._guard:
+            if self._needs_checksums and self._core.scheduler.has_unfinished_requests() and not self._sleeping_memory():
+                self._needs_checksums = False
+                self.identity.record_checksums(self._try_checksums(), self._loaded_checksums)
         return schedule(*args, **kwargs)
 
     def _sleeping_memory(self) -> set[str]:
@@ -318,7 +321,7 @@ class EngineWeights:
             self._is_reloading = False
 
         if is_from_files and arguments.get("is_checkpoint_format", True):
-            with self.identity.changing():
+            with self._guard, self.identity.changing():
                 self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
             # Later checksums could include what a trainer writes before the next step.
             self._loaded_checksums = self._try_checksums()
@@ -356,7 +359,7 @@ class EngineWeights:
             if name in self._source:
                 self._source[name] = value
             else:
-                with self.identity.changing():
+                with self._guard, self.identity.changing():
                     self.identity.changed_settings[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
 
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -371,7 +374,7 @@ class EngineWeights:
     def _set_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
         """The hook for `set_weight_version`, with which a trainer names the weights that it has loaded."""
         set_version(weight_version)
-        with self.identity.changing():
+        with self._guard, self.identity.changing():
             self._versions.record_version(weight_version)
         self._needs_checksums = True
 
@@ -389,7 +392,8 @@ class EngineWeights:
         # Trainers reset the caches after they have written weights, and may ignore a failure.
         self._needs_checksums = True
         if is_empty or reset_connector:
-            self._record_reset(includes_store=reset_connector, is_empty=is_empty)
+            with self._guard:
+                self._record_reset(includes_store=reset_connector, is_empty=is_empty)
         return is_empty
 
     def _record_reset(self, *, includes_store: bool, is_empty: bool = True) -> None:
@@ -410,7 +414,7 @@ class EngineWeights:
 
     def _record_change(self, cause: str) -> None:
         """Gives the weights a random id after an unknown change. `cause` is a clause for the log."""
-        with self.identity.changing():
+        with self._guard, self.identity.changing():
             self._versions.record_change(cause)
         self._needs_checksums = True
 

@@ -19,6 +19,7 @@ from vllm.v1.executor import abstract
 
 from hearth import ConfigError
 from hearth.engine.classification import Classification
+from hearth.engine.interface import Guard
 from hearth.engine.reports.compatibility import differences
 from hearth.vllm import Settings
 from hearth.vllm.connector.connector import check_transfer_config
@@ -132,7 +133,7 @@ def test_weights_in_a_bucket_are_shared_only_at_the_same_address_and_revision():
     def name(address: str, **settings: str) -> str:
         config = served()
         config.model_config.model_weights = f"s3://user:{SECRET}@bucket/{address}"
-        weights = EngineWeights(config, Settings.read({"addr": "unused"} | settings), lambda: None)
+        weights = EngineWeights(config, Settings.read({"addr": "unused"} | settings), Guard("vLLM"), lambda: None)
         assert SECRET not in str(weights.identity.traits())
         return str(weights.identity.traits())
 
@@ -152,14 +153,14 @@ def write_files(folder: Path, *names: str) -> Path:
 
 
 def weights_of(folder: Path, **flags: str) -> EngineWeights:
-    return EngineWeights(served(folder, **flags), Settings.read({"addr": "unused"}), lambda: None)
+    return EngineWeights(served(folder, **flags), Settings.read({"addr": "unused"}), Guard("vLLM"), lambda: None)
 
 
 def test_a_draft_model_that_cannot_be_identified_is_reported(tmp_path: Path):
     config = served(write_files(tmp_path / "model", "model.safetensors"), load_format="auto")
     draft = Mock(model=str(tmp_path / "missing"), model_weights="", revision=None)
     config.speculative_config = Mock(method="eagle", draft_model_config=draft, draft_load_config=None)
-    problem = EngineWeights(config, Settings.read({"addr": "unused"}), lambda: None).identity.problem
+    problem = EngineWeights(config, Settings.read({"addr": "unused"}), Guard("vLLM"), lambda: None).identity.problem
     assert problem.state == "alone" and "not on this host" in problem.cause
 
 
@@ -204,13 +205,9 @@ def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights
 
 
 OURS = {"kv_connector": "HearthConnector", "kv_connector_module_path": "hearth.vllm", "kv_role": "kv_both"}
-BIDIRECTIONAL = {"kv_connector": "NixlConnector", "kv_connector_extra_config": {"bidirectional_kv_xfer": True}}
 
 
-@pytest.mark.parametrize(
-    ("policy", "others", "fix"),
-    [("fail", [], "at the top level"), ("recompute", [OURS], "only one"), ("recompute", [BIDIRECTIONAL], "remove that key")],
-)
+@pytest.mark.parametrize(("policy", "others", "fix"), [("fail", [], "at the top level"), ("recompute", [OURS], "only one")])
 def test_connectors_that_cannot_work_together_are_refused(policy: str, others: list[dict], fix: str):
     extra = {"connectors": [*others, OURS]}
     transfer = KVTransferConfig(

@@ -252,7 +252,7 @@ def test_a_model_is_the_same_under_any_name(memory):
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, error, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(error, match=reason):
-        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None, Guard("vLLM"))
+        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None, Guard("vLLM"), None)
 
 
 def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):

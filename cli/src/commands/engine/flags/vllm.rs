@@ -163,10 +163,6 @@ impl Connectors {
         if connector["kv_connector_module_path"] == PACKAGE {
             return Err(contradiction(name, "`hearth run` adds Hearth's connector itself; remove yours"));
         }
-        if is_true(&connector[OPTIONS]["bidirectional_kv_xfer"]) {
-            let fix = "a prefill engine would share blocks that it got from an engine of unknown settings; remove the key";
-            return Err(contradiction("bidirectional_kv_xfer", fix));
-        }
         if name != OFFLOADING_CONNECTOR || !is_builtin(&connector) {
             self.neighbours.push(connector);
             return Ok(());

@@ -25,7 +25,7 @@ from hearth.engine.interface import UnsupportedError
 from hearth.vllm import install_plugin
 from hearth.vllm.fallback import startup
 from hearth.vllm.fallback.conflicts import check_conflicts
-from hearth_testkit import Node, until
+from hearth_testkit import Node, free_events_port, until
 
 __all__ = ["own_node"]
 
@@ -163,6 +163,10 @@ def test_a_kernel_that_older_releases_turn_off_is_a_conflict_only_in_those(monke
     with pytest.raises(UnsupportedError, match="SPARSE_MLA") if is_turned_off else nullcontext():
         check_conflicts(config)
 
+    # vLLM's cache in host memory turns the kernel off without Hearth too.
+    config.kv_transfer_config.kv_connector = "OffloadingConnector"
+    check_conflicts(config)
+
 
 @pytest.mark.parametrize(
     "flags",
@@ -170,8 +174,9 @@ def test_a_kernel_that_older_releases_turn_off_is_a_conflict_only_in_those(monke
         UNKNOWN,
         transfer_flag("DecodeBenchConnector", engine_id="own"),
         transfer_flag("ExampleConnector", engine_id="own", kv_connector_extra_config={"rebuild_sliding_window": True}),
+        transfer_flag("NixlConnector", engine_id="own", kv_connector_extra_config={"bidirectional_kv_xfer": True}),
     ],
-    ids=["unknown", "exclusive", "option"],
+    ids=["unknown", "exclusive", "replay of windows", "bidirectional"],
 )
 def test_a_connector_beside_which_hearth_cannot_run_stays_alone(plugin, own_node, flags: list[str]):
     own, ours = config_of(flags).kv_transfer_config, config_of(with_hearth(own_node, flags)).kv_transfer_config
@@ -201,6 +206,24 @@ def test_a_release_that_lacks_a_name_needs_no_substitute(plugin, own_node, flags
         transfer = config_of(with_hearth(own_node, flags)).kv_transfer_config
     assert (transfer and transfer.kv_connector) == connector and "hearth" not in str(transfer).lower()
     wait_for_finding(own_node, vllm.__version__, "KVConnectorRole")
+
+
+def test_the_plugin_alone_lets_the_port_for_events_listen():
+    """The process of an engine from which Hearth was removed looks up no class of the adapter."""
+    program = """if True:
+        import socket, sys
+        import hearth.vllm
+        from vllm.distributed.kv_events import ZmqEventPublisher
+
+        hearth.vllm.install_plugin()
+        port = int(sys.argv[1])
+        ports = {"endpoint": f"tcp://127.0.0.1:{port}", "replay_endpoint": f"tcp://127.0.0.1:{port + 16}"}
+        publisher = ZmqEventPublisher(data_parallel_rank=0, **ports)
+        socket.create_connection(("127.0.0.1", port)).close()
+        publisher.shutdown()
+    """
+    result = subprocess.run([sys.executable, "-c", program, str(free_events_port())], check=False, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 def test_the_fallbacks_import_only_the_modules_of_their_base_classes():

@@ -74,7 +74,9 @@ def test_an_engine_has_only_listed_patches_and_loses_them_at_its_end(engine):
 def test_without_a_listed_name_an_engine_serves_unchanged_and_doctor_names_the_release(engine, own_node, monkeypatch, missing):
     remove_name(monkeypatch, missing)
     ours = engine(ranks=1)
-    assert patched_members(*objects_of(ours)) == set()
+    # vLLM's resets need their patch with any connector.
+    has_resets = all(name.path != missing.path for name in names_in(table.VLLM_RESETS))
+    assert patched_members(*objects_of(ours)) == ({"reset_prefix_cache"} if has_resets else set())
     assert ours.answer(prompt(300)) == 0 and ours.core.reset_prefix_cache()
     until(lambda: all(text in own_node.findings().get("engine_off", "") for text in (missing.label, vllm.__version__)))
 

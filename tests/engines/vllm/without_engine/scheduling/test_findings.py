@@ -241,6 +241,41 @@ def test_an_error_on_a_thread_of_a_worker_is_a_finding_with_its_cause(engine, ow
 def test_an_error_during_a_reset_is_a_finding_with_its_cause(engine, own_node, monkeypatch):
     ours = engine(ranks=1)
     ours.serve(prompt(20))
-    fail_once(monkeypatch, ours.scheduler.connector._scheduler._control_calls, "_release_pages")
+    fail_once(monkeypatch, ours.scheduler.connector._control_calls, "_release_pages")
     assert ours.core.reset_prefix_cache()
     until(lambda: "ZeroDivisionError: a bug in _release_pages" in str(own_node.findings()))
+
+
+WEIGHT_EVENTS = {
+    "record_emptied": lambda core: core.reset_prefix_cache(),
+    "record_checksums": lambda core: core.reset_prefix_cache(),
+    "make_cache_stale": lambda core: core.model.load_weights([]),
+    "refresh": lambda core: core.set_weight_version("2"),
+}
+"""For methods of the engine's identity, a call after which a hook calls them."""
+
+
+@pytest.mark.parametrize("method", WEIGHT_EVENTS)
+def test_an_error_in_a_hook_for_weights_ends_sharing_but_not_the_engine(engine, own_node, monkeypatch, method: str):
+    ours, tokens = engine(ranks=1), prompt(600)
+    ours.serve(tokens)
+    assert ours.core.reset_prefix_cache()
+    fail_once(monkeypatch, ours.scheduler.connector._scheduler._identity, method)
+    WEIGHT_EVENTS[method](ours.core)
+    assert ours.answer(tokens) == 0 and ours.scheduler.connector._scheduler is None
+    wait_for_finding(own_node, "engine_off", f"ZeroDivisionError: a bug in {method}")
+
+
+def test_a_reset_waits_for_the_steps_in_flight_after_an_error_of_the_adapter(engine, monkeypatch):
+    ours = engine(ranks=1)
+    # vLLM sets this for every connector if it schedules asynchronously.
+    ours.scheduler.defer_block_free = True
+    fail_once(monkeypatch, ours.scheduler.connector._scheduler, "plan")
+    request = ours.add(prompt(300), new_tokens=20)
+    until(lambda: ours.step() or request.num_output_tokens > 0)
+    assert ours.scheduler.connector._scheduler is None
+
+    in_flight = ours.execute_step()
+    ours.core.step_fn = lambda: (ours.scheduler.update_from_output(*in_flight) and None, False)
+    assert ours.core.reset_prefix_cache(reset_running_requests=True)
+    until(lambda: ours.step() or request.is_finished())

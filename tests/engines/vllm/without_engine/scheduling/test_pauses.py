@@ -110,3 +110,10 @@ def test_the_engine_gets_the_outputs_and_the_error_of_the_steps_within_a_reset(s
     assert [core.step_fn()[0], core.step_fn()[0]] == [{0: "first"}, {0: "second"}]
     with pytest.raises(IndexError):
         core.step_fn()
+
+
+def test_an_engine_that_ends_during_a_load_ends_its_gets(stalled: StalledLoad, own_node: Node):
+    stalled.engine.close()
+    assert stalled.has_ended()
+    own_node.resume()
+    until(lambda: own_node.models()[stalled.engine.model]["engines"] == 0)

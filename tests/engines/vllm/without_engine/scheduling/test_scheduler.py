@@ -26,13 +26,16 @@ from hearth.engine.device.transfer import CacheId, SegmentTransfer
 from hearth.engine.identity.epochs import EpochWatcher
 from hearth.engine.interface import Guard
 from hearth.engine.jobs.lookup import ATTEMPTS_MAX
+from hearth.engine.reports.problem_reporter import ProblemReporter
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
 from hearth.vllm.connector.plan import LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.connector.scheduling.saves.staging import RETRIED_BYTES_MIN
 from hearth.vllm.connector.segment_format import SegmentFormat
+from hearth.vllm.control_calls import ControlCalls
 from hearth.vllm.layout import WorkerRegistration
+from hearth.vllm.names import names_of
 from hearth.vllm.requests.adapters import adapter_of, add_adapter, forget_unknown_adapters
 from hearth.vllm.weights.changes import EngineWeights
 from hearth_testkit import Node, until
@@ -80,7 +83,8 @@ def make_scheduler(
     config = config or served()
     config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms}
-    create = partial(Scheduler, config, make_cache(config, **cache), Settings.read(options), Guard("vLLM"))
+    control_calls = ControlCalls(ProblemReporter(lambda: names_of(config)))
+    create = partial(Scheduler, config, make_cache(config, **cache), Settings.read(options), Guard("vLLM"), control_calls)
     scheduler = CreatingScheduler(create).created
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
     scheduler.own_cache.manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
@@ -96,7 +100,7 @@ def report(scheduler: Scheduler, **content: Any) -> None:
 
 def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **selected: Any) -> AdapterClient:
     """Returns a client for the format of some workers with the weights of the tests."""
-    identity = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).identity
+    identity = EngineWeights(served(), Settings.read({"addr": "unused"}), Guard("vLLM"), lambda: None).identity
     client = AdapterClient(node.addr, deadline_ms=10_000)
     identity.attach(EpochWatcher(client), lambda _: [])
     segment_format = SegmentFormat.of_workers(workers, BLOCK_TOKENS, BLOCK_TOKENS)
