@@ -322,7 +322,7 @@ impl Placement {
             by,
             computed_tokens,
             first_token_after,
-            may_be_cached: plan.is_none() && previous_rank.is_none(),
+            may_be_cached: plan.is_none() && previous_rank.is_none() && !turn.is_estimated(),
             has_unknown_blocks,
             reservation,
         })

@@ -147,6 +147,10 @@ impl Turn {
         self.queue.read(|requests| requests.uncached_tokens(self.ticket)) as usize
     }
 
+    pub(super) fn is_estimated(&self) -> bool {
+        self.queue.read(|requests| requests.is_estimated(self.ticket))
+    }
+
     pub(super) fn set_uncached_tokens(&self, uncached_tokens: u32) {
         self.queue.change(|requests| requests.set_uncached_tokens(self.ticket, uncached_tokens));
     }

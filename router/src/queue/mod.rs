@@ -101,6 +101,8 @@ struct QueueEntry<Precedence> {
     stage: RequestStage,
     /// Whether it has returned to the line because its estimate was wrong.
     was_deferred: bool,
+    /// Whether an estimate has replaced the guess of its uncached tokens.
+    is_estimated: bool,
 }
 
 #[derive(Debug)]
@@ -181,6 +183,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
             arrived_at_tokens: self.credit_tokens,
             stage: RequestStage::Suspended,
             was_deferred: false,
+            is_estimated: false,
         };
         self.requests.insert(self.last_ticket, entry);
         self.resume(self.last_ticket);
@@ -194,7 +197,14 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
 
     /// Replaces the estimate of a waiting request's uncached tokens.
     pub fn set_uncached_tokens(&mut self, ticket: Ticket, uncached_tokens: u32) {
+        let (entry, _) = find(&mut self.requests, &mut self.tenants, ticket);
+        entry.is_estimated |= !matches!(entry.stage, RequestStage::Running(_));
         self.change_waiting(ticket, |request| request.uncached_tokens = uncached_tokens);
+    }
+
+    /// Returns whether the uncached tokens of a request were estimated while it waited.
+    pub fn is_estimated(&self, ticket: Ticket) -> bool {
+        self.requests[&ticket].is_estimated
     }
 
     /// Replaces the engines that may serve a waiting or a suspended request.

@@ -110,6 +110,17 @@ fn a_prompt_that_was_evicted_during_its_wait_returns_to_the_line_once() {
 }
 
 #[test]
+fn an_estimate_counts_only_if_it_arrives_before_the_start() {
+    let mut queue = queue_for(&["one"], LIMITS);
+    let tickets = add_many(&mut queue, 2, &request(LONG_TOKENS));
+    assert_eq!(start_all(&mut queue, 0), [tickets[0]]);
+    for (ticket, expected) in tickets.into_iter().zip([(false, LONG_TOKENS), (true, 7)]) {
+        queue.set_uncached_tokens(ticket, 7);
+        assert_eq!((queue.is_estimated(ticket), queue.uncached_tokens(ticket)), expected);
+    }
+}
+
+#[test]
 fn a_request_without_prefill_passes_the_budget_but_not_the_limit_of_requests() {
     let mut queue = queue_for(&["one"], RankLimits { requests_max: 2, ..LIMITS });
     let tickets = add_many(&mut queue, 3, &request(LONG_TOKENS));
