@@ -84,6 +84,7 @@ def run_claude_code(url: str, home: Path) -> None:
         ANTHROPIC_MODEL=MODEL,
         CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC="1",
         CLAUDE_CODE_GATEWAY_HINT_HEADERS="1",
+        CLAUDE_STREAM_IDLE_TIMEOUT_MS="1800000",
         # The agent runs as root in containers.
         IS_SANDBOX="1",
     )
