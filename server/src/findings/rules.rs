@@ -21,8 +21,8 @@ const MISS_FACTOR_MAX: f64 = 2.0;
 const LOST_HIT_RATE_MIN: f64 = 0.05;
 /// A greater loss is always reported. If the sessions exceed the largest capacity of the curve too, that halves no misses.
 const LOST_HIT_RATE_MAX: f64 = 0.15;
-/// A capacity suffices if it has at most this many times the misses of the largest one.
-const SUFFICIENT_MISS_FACTOR: f64 = 1.25;
+/// A capacity suffices if it gains this share of the hits that the largest one gains.
+const SUFFICIENT_GAIN_SHARE: f64 = 0.85;
 /// Number of voters with which a group survives the loss of one.
 const VOTERS_MIN: usize = 3;
 
@@ -224,8 +224,10 @@ impl ClusterFacts {
         if !has_many_misses && lost_hit_rate < LOST_HIT_RATE_MAX {
             return None;
         }
-        let enough =
-            self.hit_rates.iter().find(|point| misses(point) <= SUFFICIENT_MISS_FACTOR * misses(best))?;
+        let enough = self
+            .hit_rates
+            .iter()
+            .find(|point| point.hit_rate - now.hit_rate >= SUFFICIENT_GAIN_SHARE * lost_hit_rate)?;
         // The curve does not show where the gain ends if it still rises at its last point.
         let beyond =
             if enough.capacity_factor == best.capacity_factor { ", and more may help further" } else { "" };
@@ -454,6 +456,7 @@ mod tests {
                 "cache_too_small",
                 "4.0 GiB, would make it 94%",
             ),
+            (|facts| facts.hit_rates = curve([0.04, 0.1, 0.2]), "cache_too_small", "4 times the capacity"),
             (
                 |facts| facts.hit_rates = curve([0.3, 0.45, 0.62]),
                 "cache_too_small",
