@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use hearth_client::current_trace;
 use hearth_proto::router::Stage;
 use serde_json::Value;
@@ -53,6 +52,8 @@ pub(super) struct Attempts {
     turn: Option<Turn>,
     /// The registration of the prompt, until its first token.
     prefill: Option<Prefill>,
+    /// The tenant's tokens for the next attempt, if the request has waited for them.
+    reserved_usage: Option<UnfinishedUsage>,
     failure_count: usize,
     last_error: Option<ApiError>,
 }
@@ -65,6 +66,7 @@ impl Attempts {
             filter,
             turn: None,
             prefill: None,
+            reserved_usage: None,
             failure_count: 0,
             last_error: None,
         }
@@ -95,7 +97,8 @@ impl Attempts {
             if let Some(writer) = &mut writer {
                 writer.await_acceptance(prepared.request.conversation.has_media());
             }
-            let sending = self.send(prepared, placed, clock.remaining());
+            let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
+            let sending = self.send(prepared, placed, tokens, clock.remaining());
             let error = match EventWriter::with_pings(writer.as_deref_mut(), answer, sending).await {
                 Ok(started) => return Ok(started),
                 Err(error) => error,
@@ -108,8 +111,8 @@ impl Attempts {
             if let ErrorKind::RateLimited { wait_s } = error.kind
                 && let Some(writer) = writer.as_deref_mut().filter(|writer| writer.has_responded())
             {
-                self.wait_for_allowance(Duration::from_secs(wait_s), writer, answer).await?;
-                clock.resume(Duration::ZERO);
+                self.reserved_usage = Some(UnfinishedUsage::reserve(&prepared.tenant, tokens));
+                self.wait_for_allowance(Duration::from_secs(wait_s), clock, writer, answer).await?;
                 continue;
             }
 
@@ -199,12 +202,19 @@ impl Attempts {
     async fn wait_for_allowance(
         &mut self,
         wait: Duration,
+        clock: &mut WaitClock<'_>,
         writer: &mut EventWriter,
         answer: &Answer,
     ) -> Result<(), ApiError> {
         // Other requests must not wait for the prefix of this one meanwhile.
         self.prefill = None;
-        EventWriter::with_pings(Some(writer), answer, sleep(wait).map(Ok)).await
+        clock.resume(Duration::ZERO);
+        let waiting = async {
+            // The limit of the wait concerns only engines without progress.
+            let result = clock.wait_while_engines_work(|| Some(Instant::now()), sleep(wait)).await;
+            result.ok_or_else(no_progress_error)
+        };
+        EventWriter::with_pings(Some(writer), answer, waiting).await
     }
 
     /// Waits until an engine may get the request, and fails at the `deadline`.
@@ -224,19 +234,23 @@ impl Attempts {
     /// Sends the request to the rank in `placed`, and waits for the first chunk of the answer. Reports the first token to
     /// the placement, so that requests that wait for this prompt continue.
     ///
-    /// `wait_max` is the time that the request may still wait. It applies if the engine stalls and no other engine is
-    /// available.
+    /// The tenant is charged for `tokens`. `wait_max` is the time that the request may still wait. It applies if the engine
+    /// stalls and no other engine is available.
     async fn send(
         &mut self,
         prepared: &mut EngineRequest,
         placed: PlacedRequest,
+        tokens: usize,
         wait_max: Duration,
     ) -> Result<StartedAnswer, ApiError> {
-        let Self { served, filter, prefill, turn, .. } = self;
+        let Self { served, filter, prefill, turn, reserved_usage, .. } = self;
         let queued = turn.as_ref().expect("a placed request has a turn");
         tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
-        let tokens = placed.computed_tokens.unwrap_or(prepared.prompt.tokens.len());
-        let mut usage = UnfinishedUsage::begin(&prepared.tenant, tokens)?;
+        let mut usage = match reserved_usage.take() {
+            Some(usage) => usage,
+            None => UnfinishedUsage::begin(&prepared.tenant, tokens)?,
+        };
+        usage.tokens = tokens;
         let is_streamed = prepared.request.is_streamed;
 
         // An answer that is not streamed does not show its first token, for which other requests may wait. The token is

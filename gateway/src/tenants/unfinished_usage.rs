@@ -23,6 +23,13 @@ impl UnfinishedUsage {
         tenant.take_tokens(estimate)?;
         Ok(Self { tenant: Arc::clone(tenant), estimate, tokens: estimate })
     }
+
+    /// Charges the `estimate` of a prompt that waits for its tenant's allowance, so that no later request takes it first. The
+    /// charge is returned unless the caller sets `tokens`.
+    pub fn reserve(tenant: &Arc<Tenant>, estimate: usize) -> Self {
+        tenant.settle_tokens(0, estimate);
+        Self { tenant: Arc::clone(tenant), estimate, tokens: 0 }
+    }
 }
 
 impl Drop for UnfinishedUsage {
