@@ -247,12 +247,17 @@ impl DirectoryService {
         let node_id = self.member.node_id.0;
         let mut blocks = Vec::with_capacity(keys.len());
         for &key in keys {
-            let tiers = self.store.readable_tiers(&BlockId { namespace, key });
+            let id = BlockId { namespace, key };
+            let tiers = self.store.readable_tiers(&id);
             let mut replicas = Vec::new();
             for (tier, has_block) in [(v1::Tier::Host, tiers.host), (v1::Tier::Nvme, tiers.nvme)] {
                 if has_block {
                     replicas.push(v1::Replica { node_id, incarnation, tier: tier.into() });
                 }
+            }
+            // An engine would otherwise plan a load that every get refuses.
+            if !replicas.is_empty() && self.purger.is_withheld(&id) {
+                replicas.clear();
             }
             blocks.push(v1::BlockReplicas { replicas });
         }

@@ -116,7 +116,7 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
-        if self.is_withheld(&id) {
+        if self.purger.is_withheld(&id) {
             GET_MISSES.record(BlockStatus::Miss);
             return Err(BlockStatus::Miss);
         }
@@ -253,7 +253,7 @@ impl BlockService for StoreService {
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
         let id = BlockId { namespace, key };
-        if self.is_withheld(&id) {
+        if self.purger.is_withheld(&id) {
             return TierBits::NONE;
         }
         let tiers = self.store.readable_tiers(&id);
@@ -269,7 +269,7 @@ impl BlockService for StoreService {
 
     fn payload_len(&self, namespace: NamespaceId, key: BlockKey) -> Option<usize> {
         let id = BlockId { namespace, key };
-        if self.is_withheld(&id) {
+        if self.purger.is_withheld(&id) {
             return None;
         }
         self.store.payload_len(&id).map(|len| len as usize)
@@ -291,12 +291,6 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
-    /// Whether a block counts as missing because it may be revoked, or is too old (INV-REVOKE).
-    fn is_withheld(&self, id: &BlockId) -> bool {
-        let is_in_doubt = id.key.model_and_epoch().is_some() && !self.cluster.knows_earlier_purges();
-        is_in_doubt || self.cluster.is_revoked(id) || self.purger.expiry.has_expired(id)
-    }
-
     /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is
     /// dropped. Reads over the network also count towards the block's popularity.
     fn record_hit(&self, id: &BlockId, lease: Lease, started_at: Instant) -> GetHit<GetLease> {

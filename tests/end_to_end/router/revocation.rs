@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 
 use super::stored::{engine_layout, engine_layout_in, report_of, segments_of};
 use super::tokens;
-use crate::support::{hearth, hearth_ok, start_nodes, start_nodes_with, wait_until};
+use crate::support::{
+    hearth, hearth_ok, is_visible, start_nodes, start_nodes_with, wait_until, wait_visible,
+};
 
 const SEGMENT_BYTES: usize = 4_096;
 
@@ -178,6 +180,9 @@ async fn a_restarted_node_serves_no_block_of_an_engine_before_it_has_caught_up()
     };
     wait_until("the node serves other blocks", async || has_block(&cluster, &other).await).await;
     assert!(!has_block(&cluster, &of_engine).await);
+    let client = cluster.client(2).await.expect("the node answers");
+    wait_visible(&client, &other).await;
+    assert!(!is_visible(&client, &of_engine).await, "a lookup lists no block that a get refuses");
 
     cluster.nodes[0].launch().expect("the node starts");
     wait_until("the node serves the engine's block", async || has_block(&cluster, &of_engine).await).await;

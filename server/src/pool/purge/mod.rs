@@ -185,6 +185,12 @@ impl Purger {
         Ok(purger)
     }
 
+    /// Whether a block counts as missing because it may be revoked, or is too old (INV-REVOKE).
+    pub(crate) fn is_withheld(&self, id: &BlockId) -> bool {
+        let is_in_doubt = id.key.model_and_epoch().is_some() && !self.cluster.knows_earlier_purges();
+        is_in_doubt || self.cluster.is_revoked(id) || self.expiry.has_expired(id)
+    }
+
     /// Refuses a put that conflicts with a purge: the block is revoked, its namespace was deleted, another node sends a
     /// copy of a recently purged block, or this node has not carried out a purge of the block yet. A removed node refuses
     /// all puts.
