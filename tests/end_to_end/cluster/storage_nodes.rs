@@ -1,14 +1,18 @@
 //! Tests of storage nodes, which hold no directory and ask the directory nodes.
 
+use std::time::Duration;
+
 use hearth_client::{
     BlockBuf, Chain, Client, GetOptions, GetResult, LookupRun, MissReason, NodeRemoval, PrefetchResult,
     PrefetchTarget,
 };
 use hearth_harness::blocks::{chain, get_all, put_all};
-use hearth_harness::{TIMEOUT, http_get};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, http_get};
 use hearth_proto::{AckLevel, NodeId, v1};
 
-use crate::support::{hearth, hearth_ok, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible};
+use crate::support::{
+    hearth, hearth_ok, is_visible, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible,
+};
 
 const BLOCK: usize = 32 << 10;
 
@@ -139,6 +143,33 @@ async fn a_located_load_and_own_blocks_need_no_directory() {
         assert!(matches!(result, GetResult::Miss { reason: MissReason::Unreachable, .. }), "{result:?}");
     };
     reader.get(&unknown, buffers, GetOptions::default(), is_unreachable).await.expect("a valid get");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lookup_reaches_a_second_directory_node_while_the_first_one_pauses() {
+    // The storage node leaves a silent directory node only after more than this time.
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(8);
+    let node = |index: usize| NodeOptions {
+        election_timeout_ms: ELECTION_TIMEOUT.as_millis() as u64,
+        ..NodeOptions::minimal(&[&format!("--storage-only={}", index >= 3)])
+    };
+    let options = ClusterOptions { nodes: 5, ..ClusterOptions::default() };
+    let cluster = TestCluster::start_each(options, node).await.expect("the nodes start");
+    let reader = cluster.client(4).await.expect("a storage node answers");
+    let prompt = chain(6, 4);
+    cluster.put_on(3, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
+    for index in 0..3 {
+        wait_visible(&cluster.client(index).await.expect("the node answers"), &prompt).await;
+    }
+
+    for node in &cluster.nodes[..3] {
+        node.pause().expect("the node runs");
+        let is_found = async || is_visible(&reader, &prompt).await;
+        TestCluster::wait_until("a lookup succeeds", ELECTION_TIMEOUT * 2 / 3, is_found)
+            .await
+            .expect("the second node responds");
+        node.resume().expect("the node runs");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,6 @@
 //! The storage node's end of the relay: it follows one directory node, and changes to another one if that fails.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +9,7 @@ use hearth_proto::{NodeId, v1};
 use tokio::sync::watch;
 use tonic::{Code, Streaming};
 
+use super::preferred_directory_node;
 use crate::config::{PROPOSE_RETRY_MS, Tuning};
 use crate::membership::Introductions;
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, RelayedLeader, SaveOutcome};
@@ -152,21 +152,9 @@ impl Follower {
         }
     }
 
-    /// The directory node to follow among those that are not in `tried`. Nodes that are up come first. Rendezvous hashing
-    /// spreads the storage nodes evenly, also those of a directory node that has failed.
+    /// The directory node to follow among those that are not in `tried`.
     fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<MemberContact> {
-        let untried = self.leaders.other_directory_nodes().into_iter().filter(|node| !tried.contains(node));
-        let members = self.peers.addresses(untried);
-        let own_id = self.control.node_id();
-        let hasher = BuildHasherDefault::<DefaultHasher>::new();
-
-        let control = self.control.read();
-        let preferred = members.into_iter().max_by_key(|member| {
-            let is_up = control.serving_incarnation(NodeId(member.node_id)).is_some();
-            let rendezvous_hash = hasher.hash_one((own_id.0, member.node_id));
-            (is_up, rendezvous_hash)
-        })?;
-        Some(MemberContact { node: NodeId(preferred.node_id), address: preferred.control_address })
+        preferred_directory_node(&self.control, &self.leaders, &self.peers, tried)
     }
 
     /// Sets the directory node to which this node sends its queries; `None` marks this node as cut off. Queries in flight

@@ -13,6 +13,12 @@ use crate::config::REMOTE_LOOKUP_TIMEOUT;
 const TARGET_LATENCY: Duration = Duration::from_millis(60);
 /// The longest interval divided by the shortest one. Below the shortest interval, lookups are not paced.
 const INTERVAL_RANGE: u32 = 16;
+/// A lookup is repeated at a second directory node after this many times the mean latency.
+const HEDGE_LATENCIES: u32 = 4;
+/// Shorter delays are normal on a busy host.
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Number of recent lookups over which the latency is averaged.
+const LATENCY_SAMPLES: u32 = 8;
 
 const _: () = assert!(
     4 * TARGET_LATENCY.as_millis() <= REMOTE_LOOKUP_TIMEOUT.as_millis(),
@@ -24,6 +30,7 @@ const _: () = assert!(
 pub(crate) struct LookupPacer {
     interval: Duration,
     last_start: Option<Instant>,
+    mean_latency: Duration,
 }
 
 impl LookupPacer {
@@ -54,6 +61,20 @@ impl LookupPacer {
         let interval = previous_interval.mul_f64(factor).min(interval_max);
         self.interval = if interval < interval_min { Duration::ZERO } else { interval };
     }
+
+    /// Records the latency of a call that has returned a response. The wait for a silent directory node must not count,
+    /// because it would end the repetitions during a pause.
+    pub(crate) fn record_response(&mut self, latency: Duration) {
+        self.mean_latency = (self.mean_latency * (LATENCY_SAMPLES - 1) + latency) / LATENCY_SAMPLES;
+    }
+
+    /// Returns after which time an unanswered lookup is repeated at a second directory node. If most responses are late, the
+    /// delay exceeds the timeout of a lookup, so that overloaded directory nodes receive no repetitions.
+    ///
+    /// *Source*: the hedged requests of Dean and Barroso, "The Tail at Scale", CACM 2013.
+    pub(crate) fn hedge_delay(&self) -> Duration {
+        (self.mean_latency * HEDGE_LATENCIES).max(HEDGE_DELAY_MIN)
+    }
 }
 
 #[cfg(test)]
@@ -75,5 +96,16 @@ mod tests {
             pacer.record(Duration::ZERO, second);
         }
         assert_eq!(pacer.reserve(later, later), Some(later));
+    }
+
+    #[test]
+    fn lookups_are_repeated_after_timeouts_but_not_under_overload() {
+        let mut pacer = LookupPacer::default();
+        pacer.record(REMOTE_LOOKUP_TIMEOUT, Duration::from_secs(1));
+        assert_eq!(pacer.hedge_delay(), HEDGE_DELAY_MIN);
+        for _ in 0..LATENCY_SAMPLES {
+            pacer.record_response(2 * TARGET_LATENCY);
+        }
+        assert!(pacer.hedge_delay() > REMOTE_LOOKUP_TIMEOUT);
     }
 }

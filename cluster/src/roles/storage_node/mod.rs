@@ -8,7 +8,9 @@ mod hints;
 mod lookup_pacer;
 mod queries;
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
+use std::time::Duration;
 
 use hearth_proto::NodeId;
 use parking_lot::Mutex;
@@ -19,8 +21,8 @@ use self::hints::DirectoryHints;
 pub(crate) use self::hints::HintRequests;
 use self::lookup_pacer::LookupPacer;
 use crate::membership::Introductions;
-use crate::node::{ControlState, LocalGroups, NodeParts, Reads};
-use crate::raft::Peers;
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, Reads};
+use crate::raft::{MemberContact, Peers};
 
 /// A storage node may have one lookup in flight for each processor, and at least this many. Further lookups wait on their
 /// own node, and not on the directory node.
@@ -33,10 +35,12 @@ const CLAIM_WATCHES_MAX: usize = 512;
 pub(crate) struct StorageNode {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
     reads: Arc<Reads>,
     peers: Peers,
     /// The directory node that this node follows, or tries next. `None` after none of them has answered.
     followed: watch::Receiver<Option<NodeId>>,
+    relay_timeout: Duration,
     lookups: Semaphore,
     pacer: Mutex<LookupPacer>,
     claim_watches: Semaphore,
@@ -50,9 +54,11 @@ impl StorageNode {
         let node = Self {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
+            leaders: parts.leaders.clone(),
             reads: parts.reads.clone(),
             peers: parts.peers.clone(),
             followed,
+            relay_timeout: parts.tuning.relay_timeout(),
             lookups: Semaphore::new(parts.config.cpu_count.max(LOOKUPS_IN_FLIGHT_MIN)),
             pacer: Mutex::default(),
             claim_watches: Semaphore::new(CLAIM_WATCHES_MAX),
@@ -70,4 +76,26 @@ impl StorageNode {
     pub(crate) fn hints(&self) -> &DirectoryHints {
         &self.hints
     }
+}
+
+/// Returns the directory node that a storage node prefers among those that are not `skipped`. Nodes that are up come first.
+/// Rendezvous hashing spreads the storage nodes evenly, also those of a directory node that has failed.
+fn preferred_directory_node(
+    control: &ControlState,
+    leaders: &Leaders,
+    peers: &Peers,
+    skipped: &[NodeId],
+) -> Option<MemberContact> {
+    let others = leaders.other_directory_nodes().into_iter().filter(|node| !skipped.contains(node));
+    let members = peers.addresses(others);
+    let own_id = control.node_id();
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
+
+    let control = control.read();
+    let preferred = members.into_iter().max_by_key(|member| {
+        let is_up = control.serving_incarnation(NodeId(member.node_id)).is_some();
+        let rendezvous_hash = hasher.hash_one((own_id.0, member.node_id));
+        (is_up, rendezvous_hash)
+    })?;
+    Some(MemberContact { node: NodeId(preferred.node_id), address: preferred.control_address })
 }

@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::SemaphorePermit;
 use tonic::Request;
 
-use super::StorageNode;
+use super::{StorageNode, preferred_directory_node};
 use crate::config::PROPOSE_RETRY_MS;
 use crate::error::{CommandError, ReadError};
 use crate::node::Freshness;
@@ -50,14 +50,12 @@ impl StorageNode {
                 with_announced: query.announced_except.is_some(),
             };
 
-            let sent_at = Instant::now();
-            let answer = self.query(part[0].namespace, Query::Replicas(message), deadline).await;
-            if accepts_any_age {
-                let interval_max = self.control.paced_interval(LOOKUPS_PER_SECOND_MIN);
-                self.pacer.lock().record(sent_at.elapsed(), interval_max);
-            }
-
-            let answer = answer?;
+            let namespace = part[0].namespace;
+            let answer = if accepts_any_age {
+                self.hedged_lookup(namespace, Query::Replicas(message), deadline).await?
+            } else {
+                self.query(namespace, Query::Replicas(message), deadline).await?
+            };
             append_answer(&mut result, &answer, part.len())?;
             if !accepts_any_age {
                 // The caller needs the addresses of the nodes in the answer, so this node's control state must be as new
@@ -135,6 +133,52 @@ impl StorageNode {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => Err(no_directory("too many lookups are in flight")),
         }
+    }
+
+    /// Sends a lookup of any age, and returns the first response of the followed directory node or of a second one. This node
+    /// leaves a silent directory node only after the timeout of a lookup.
+    async fn hedged_lookup(
+        &self,
+        namespace: NamespaceId,
+        query: Query,
+        deadline: Instant,
+    ) -> Result<v1::QueryDirectoryResponse, ReadError> {
+        let sent_at = Instant::now();
+        let hedge_delay = self.pacer.lock().hedge_delay();
+        let hedge = async {
+            tokio::time::sleep(hedge_delay).await;
+            self.ask_second_node(namespace, &query, deadline).await
+        };
+        let (answer, call_delay) = tokio::select! {
+            biased;
+            answer = self.query(namespace, query.clone(), deadline) => (answer, Duration::ZERO),
+            Some(answer) = hedge => (Ok(answer), hedge_delay),
+        };
+
+        let latency = sent_at.elapsed();
+        let interval_max = self.control.paced_interval(LOOKUPS_PER_SECOND_MIN);
+        let mut pacer = self.pacer.lock();
+        pacer.record(latency, interval_max);
+        if answer.is_ok() {
+            pacer.record_response(latency.saturating_sub(call_delay));
+        }
+        answer
+    }
+
+    /// Sends a query once to the directory node that this node would follow next. Returns `None` if that fails, or if
+    /// that node has lost its leader and would report new blocks as missing.
+    async fn ask_second_node(
+        &self,
+        namespace: NamespaceId,
+        query: &Query,
+        deadline: Instant,
+    ) -> Option<v1::QueryDirectoryResponse> {
+        let followed = (*self.followed.borrow())?;
+        let second = preferred_directory_node(&self.control, &self.leaders, &self.peers, &[followed])?;
+        let mut client = self.peers.cluster_client(second.node, &second.address).ok()?;
+        let response = client.query_directory(self.request(namespace, query, deadline)).await.ok()?;
+        let answer = response.into_inner();
+        (staleness_from_wire(answer.staleness_ms)? < self.relay_timeout).then_some(answer)
     }
 
     /// Sends a query until a directory node answers it. If this node has become a directory node in the meantime, it asks
