@@ -148,10 +148,10 @@ test-sglang-oldest-server: sglang-oldest-environment
 test-dynamo: dynamo-environment
 	cd tests/engines/dynamo && $(DYNAMO_PYTEST) $(PYTEST_FLAGS)
 
-# Runs the tests of test-vllm-adapter and test-vllm-newest-server with the release of vLLM that Dynamo pins.
+# Runs the adapter's tests and those of test-vllm-newest-server with the release of vLLM that Dynamo pins.
 .PHONY: test-vllm-of-dynamo
 test-vllm-of-dynamo: dynamo-environment
-	cd tests/engines/vllm && $(DYNAMO_PYTEST) without_engine --ignore without_engine/test_missing_names.py $(SERVER_TESTS) $(PYTEST_FLAGS)
+	cd tests/engines/vllm && $(DYNAMO_PYTEST) without_engine $(SERVER_TESTS) $(PYTEST_FLAGS)
 
 # Compares the router's answers with Dynamo's. INDEXER_FLAGS="--seed N --workloads N --chains N" changes the workloads.
 test-indexers: python-package
