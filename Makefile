@@ -127,7 +127,7 @@ gpu-bundle: dist-environment
 
 # The demonstration and the Rust tests
 
-.PHONY: demo test-build test test-faults test-repeat docs
+.PHONY: demo test-build test test-faults test-gray test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 # With an example among the targets, Cargo selects the features of the tests, so `make test` reuses every crate.
 demo: setup
@@ -148,7 +148,13 @@ test: setup
 # Runs the tests with real processes that take over a minute. The skipped ones are measurements and a helper.
 test-faults: setup
 	$(CARGO_TEST) --test faults --test end_to_end --test gateway -- --ignored \
-		--skip router:: --skip hit_rates:: --skip serves_as_engine $(TEST_FLAGS)
+		--skip router:: --skip hit_rates:: --skip gray::measure --skip serves_as_engine $(TEST_FLAGS)
+
+# Measures the outage for each role and each way in which a host fails in part. It needs root.
+# The nodes are optimised, because several clusters with the default timeouts run concurrently.
+test-gray: setup
+	cargo build $(CARGO_FLAGS) --profile sim --no-default-features --bin hearthd
+	HEARTH_TEST_HEARTHD="$(DEBUG_DIR)/../sim/hearthd" $(CARGO_TEST) --test faults -- --ignored --nocapture gray::measure $(TEST_FLAGS)
 
 # Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
 # arguments of the test program, such as the name of a test.

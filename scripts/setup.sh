@@ -184,11 +184,12 @@ for part in "$@"; do
   esac
 done
 
-# For the tests of clock jumps and, as root, of network partitions.
+# For the tests of clock jumps and, as root, of network partitions and slow syncs.
 have_library faketime/libfaketime.so.1 || have_library libfaketime.so.1 || optional+=(faketime)
 if [ "$(id -u)" = 0 ]; then
   command -v ip >/dev/null || optional+=(iproute2)
   command -v nft >/dev/null || optional+=(nftables)
+  command -v strace >/dev/null || optional+=(strace)
 fi
 
 if [ ${#required[@]} -gt 0 ]; then

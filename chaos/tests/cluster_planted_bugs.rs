@@ -23,16 +23,25 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("CallNotMarked", 10),
     ("CausesDropped", 2),
 ];
-/// The bugs that only the history of an autoscaler's day shows.
-const AUTOSCALER_BUGS: &[&str] =
-    &["AbsentVoterKept", "SpareLearnerMissing", "StopNotAnnounced", "ExpiredHostRefused"];
+/// The bugs that only a special history shows, each with the flag of that history and a seed.
+const SPECIAL_HISTORIES: &[(&str, &str, u64)] = &[
+    ("AbsentVoterKept", "--autoscaler", 0),
+    ("SpareLearnerMissing", "--autoscaler", 0),
+    ("StopNotAnnounced", "--autoscaler", 0),
+    ("ExpiredHostRefused", "--autoscaler", 0),
+    ("NewLearnerNotAwaited", "--mass-stop", 0),
+    ("SilenceTrusted", "--gray", 0),
+    ("UnusableLeaderKept", "--gray", 0),
+    ("OldConnectionTrusted", "--gray", 2),
+    ("ProbesAreSmall", "--gray", 3),
+    ("UnusableNodeFollowed", "--gray", 6),
+];
 
 fn find_violation(bug: impl Debug) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"));
     let name = format!("{bug:?}");
-    if AUTOSCALER_BUGS.contains(&name.as_str()) {
-        let history =
-            run_seed(program, 0, &["--autoscaler", "--planted-bug", &name]).expect("the simulation runs");
+    if let Some((_, flag, seed)) = SPECIAL_HISTORIES.iter().find(|(of, ..)| *of == name) {
+        let history = run_seed(program, *seed, &[flag, "--planted-bug", &name]).expect("the simulation runs");
         return history.violation;
     }
     let known = KNOWN_SEEDS.iter().filter(|(of, _)| *of == name).map(|(_, seed)| *seed);

@@ -64,3 +64,21 @@ fn a_cluster_serves_while_all_its_hosts_are_replaced() {
         assert_eq!(history.violation, None, "hearth-chaos-cluster --autoscaler --seed {seed} --verbose");
     }
 }
+
+#[test]
+#[ignore = "is run by `make sim`"]
+fn a_half_broken_host_costs_the_others_ten_seconds_at_most() {
+    for seed in seeds(1, 8) {
+        let history = run_seed(program(), seed, &["--gray"]).expect("the simulation starts");
+        assert_eq!(history.violation, None, "hearth-chaos-cluster --gray --seed {seed} --verbose");
+    }
+}
+
+#[test]
+#[ignore = "is run by `make sim`"]
+fn a_cluster_survives_the_stop_of_all_its_directory_nodes() {
+    for seed in seeds(1, 4) {
+        let history = run_seed(program(), seed, &["--mass-stop"]).expect("the simulation starts");
+        assert_eq!(history.violation, None, "hearth-chaos-cluster --mass-stop --seed {seed} --verbose");
+    }
+}

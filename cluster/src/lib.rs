@@ -13,8 +13,8 @@
 //! - `config`: configuration of a node; identity, format and lock of its data folder
 //! - `raft`: log, snapshots and transport of the groups; the only module that uses openraft and RocksDB
 //! - `error`: one enum per operation
-//! - `node`: what both roles use: the control state, the groups on this node, their leaders, reads and proposals
-//! - `membership`: forming or joining a cluster, introductions, registration and heartbeats, recovery
+//! - `node`: what both roles use: the control state, the groups on this node, their leaders, links, reads and proposals
+//! - `membership`: forming or joining a cluster, introductions, registration, heartbeats and probes, recovery
 //! - `roles`: the directory node and the storage node behind one interface, and the duties of a leader
 //! - `blocks`: lookups, prefill claims, pins, announcements and block reports
 //! - `cluster`: [`Cluster`], the public handle, which connects all parts
@@ -79,12 +79,12 @@ pub use error::{
 pub use membership::discovery::{
     DiscoveryResult, JoinGrant, JoinRequest, JoiningNode, SeedFailure, WaitReason, request_join,
 };
-pub use membership::{ForeignMembers, FormerMember, Survivor};
-pub use node::Freshness;
+pub use membership::{ForeignMembers, FormerMember, PortProtocol, ProbeHandshake, Survivor};
 pub use node::replicas::{
     ChainReplicas, LookupResult, OfflineReplica, ReplicaLocation, ReplicaTotals, ReplicationPolicy,
     assignment,
 };
+pub use node::{Freshness, NetworkProblems};
 pub use raft::RateLimiter;
 pub use state::deltas::pack_runs;
 pub use state::{PurgeEpochs, check_namespace_name};

@@ -30,6 +30,7 @@
 //!
 //! # Types to know first
 //! - [`Connection`]: the client end of a connection, with [`Transport`] for its requests
+//! - [`SharedPool`]: the connections to one node, whose number follows the bytes in flight
 //! - [`BlockBuf`]: where a received block goes: a buffer, an engine's memory, a GPU, or nowhere, if it can be read in
 //!   the node's memory
 //! - [`TransferMemory`]: the memory that a client registers with its devices once
@@ -78,8 +79,9 @@ pub use connection::transports::rdma::serve_rdma;
 pub use connection::transports::shm::serve_shm;
 pub use connection::transports::tcp::{serve_tcp, serve_tcp_with_timeouts};
 pub use connection::{
-    AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionOptions, ConnectionOwner,
-    ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, TransferMemory, TransportKind,
+    AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionLease, ConnectionOptions,
+    ConnectionOwner, ConnectionPool, ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes,
+    SharedPool, TransferMemory, TransferSpec, TransportEndpoint, TransportKind,
 };
 pub use drivers::counters::ProcessCounters;
 pub use gpu::{
@@ -92,7 +94,10 @@ pub use rdma::{
     has_rdma_device, measure_rdma_writes, rdma_message_bytes_max, split_rdma_addresses,
 };
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
-pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};
+pub use shm::{
+    Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, local_control_addresses,
+    socket_path,
+};
 pub use topology::{Locality, Proximity};
 pub use transport::{
     BlockMetadata, GetCompletion, GetItem, GetStream, PeerInfo, PutAck, PutCompletion, PutItem, PutStream,

@@ -1,5 +1,6 @@
 //! Faults and attacks on real processes. `cargo test` runs short histories, and `make test-faults` the long ones.
 
+mod gray;
 mod hostile_clients;
 mod real_processes;
 

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hearth_client::{Chain, Client, ClientConfig};
+use hearth_client::{Chain, Client};
 use hearth_proto::{BlockKey, ClusterId, NodeId};
 use turmoil::Sim;
 
 use crate::formation::{WAIT_TIMEOUT_MS, pass_time, wait};
 use crate::world::machine::{Machine, StartPlan};
+use crate::world::network::client_config;
 use crate::world::rng::Rng;
 use crate::world::{World, world};
 
@@ -308,7 +309,7 @@ impl<'a> Exchange<'a, '_> {
 /// Calls the cluster `id` until the simulation ends, and counts its successful commands in `commands`. The pin id of each
 /// command and the key of each lookup contain `id`, so that a node of the other cluster notices a call that has crossed.
 async fn run_client(seeds: Vec<String>, id: ClusterId, commands: Arc<AtomicU64>) -> turmoil::Result {
-    let client = Client::new(ClientConfig::new(seeds))?;
+    let client = Client::new(client_config(seeds))?;
     let mut key = BlockKey([0; 32]);
     key.0[..16].copy_from_slice(&id.0);
     let chain = Chain::from_keys(vec![key])?;
@@ -336,7 +337,7 @@ async fn check_errors() -> turmoil::Result {
     loop {
         let position = world().rng().index(world().machines.len());
         let address = world().machines[position].seed_address();
-        if let Err(error) = Client::connect(ClientConfig::new([&address])).await
+        if let Err(error) = Client::connect(client_config([&address])).await
             && !error.to_string().contains(&address)
         {
             world().report_violation(format!("an error does not name {address}: {error}"));

@@ -1,4 +1,4 @@
-//! Fault injection: crashes, lost and restored disks, new addresses, partitions, delays and clock jumps, drawn from the
+//! Fault injection: crashes, lost and restored disks, new addresses, partitions, lost calls, delays and clock jumps, drawn from the
 //! seed during the run.
 
 use hearth_cluster::sim::GroupView;
@@ -6,6 +6,7 @@ use turmoil::Sim;
 
 use crate::world::World;
 use crate::world::machine::Machine;
+use crate::world::network::CallFault;
 use crate::world::rng::Rng;
 
 /// A fault that lasts for a while. Machines are identified by their index.
@@ -15,6 +16,8 @@ enum Fault {
     Down { machine: usize },
     /// The links between the machine and its peers are disturbed.
     Links { kind: LinkFault, machine: usize, peers: Vec<usize> },
+    /// The machine has a [`CallFault`].
+    Calls { machine: usize },
 }
 
 /// What happens to the messages between a machine and a peer.
@@ -58,6 +61,7 @@ pub(crate) struct FaultCounts {
     pub(crate) writes_lost: u64,
     pub(crate) partitions: u64,
     pub(crate) one_way_partitions: u64,
+    pub(crate) call_faults: u64,
     pub(crate) delays: u64,
     pub(crate) clock_jumps: u64,
     pub(crate) disks_lost: u64,
@@ -135,7 +139,7 @@ impl Faults {
     fn start_fault(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
         let machine = choose_machine(world, rng);
         let end_ms = world.now_ms() + rng.between(100, 3_500);
-        match rng.below(12) {
+        match rng.below(13) {
             0..4 => self.cut_power(sim, world, rng, machine, end_ms),
             4..6 => self.disturb_links(sim, world, rng, LinkFault::Partition, machine, end_ms),
             6 => self.disturb_links(sim, world, rng, LinkFault::OneWayPartition, machine, end_ms),
@@ -145,6 +149,7 @@ impl Faults {
                     self.replace_disk(sim, world, rng, machine, end_ms);
                 }
             }
+            11 => self.disturb_calls(world, rng, machine, end_ms),
             _ => self.jump_clock(world, rng, machine),
         }
     }
@@ -199,6 +204,17 @@ impl Faults {
             }
         }
         self.active.push(ActiveFault { fault: Fault::Links { kind, machine, peers }, end_ms });
+    }
+
+    /// Starts a random [`CallFault`] on a machine that has none. It lasts up to 4 s beyond `end_ms`, because probes need
+    /// about that long to move a role.
+    fn disturb_calls(&mut self, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
+        if world.call_fault(machine).is_none() {
+            world.set_call_fault(machine, Some(CallFault::ALL[rng.index(CallFault::ALL.len())]));
+            self.counts.call_faults += 1;
+            self.active
+                .push(ActiveFault { fault: Fault::Calls { machine }, end_ms: end_ms + rng.below(4_000) });
+        }
     }
 
     /// Draws how far the clock of a machine is ahead from now on. The clock jumps back if it was further ahead before.
@@ -364,6 +380,7 @@ fn end_fault(sim: &mut Sim<'_>, world: &World, fault: &Fault) {
             sim.bounce(name);
         }
         Fault::Links { kind, machine, peers } => repair_links(sim, world, *kind, *machine, peers),
+        Fault::Calls { machine } => world.set_call_fault(*machine, None),
     }
 }
 

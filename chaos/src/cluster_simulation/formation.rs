@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearth_client::{Client, ClientConfig};
+use hearth_client::Client;
 use hearth_proto::ClusterId;
 use turmoil::Sim;
 
 use crate::world::machine::{Machine, StartPlan};
+use crate::world::network::client_config;
 use crate::world::rng::Rng;
 use crate::world::{World, world};
 
@@ -166,7 +167,7 @@ impl SimulatedClient {
     /// present cluster of the seed. Reports a violation if an answer is neither from that cluster nor from the seed's first
     /// one.
     async fn run(self: Arc<Self>) -> turmoil::Result {
-        let client = Client::new(ClientConfig::new([self.seed.seed_address()]))?;
+        let client = Client::new(client_config([self.seed.seed_address()]))?;
         let first_cluster = self.seed.cluster_id();
         loop {
             if let Ok(answer) = client.admin().nodes().await {

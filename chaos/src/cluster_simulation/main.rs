@@ -7,6 +7,7 @@ mod autoscaler;
 mod exchange;
 mod faults;
 mod formation;
+mod gray;
 mod invariants;
 mod run;
 mod workload;
@@ -40,6 +41,12 @@ struct Arguments {
     /// Replaces every host of a cluster one after the other, instead of the history that the seed selects.
     #[arg(long)]
     autoscaler: bool,
+    /// Lets one host fail in part, instead of the history that the seed selects.
+    #[arg(long, conflicts_with = "autoscaler")]
+    gray: bool,
+    /// Stops all directory nodes together, instead of the history that the seed selects.
+    #[arg(long, conflicts_with_all = ["autoscaler", "gray"])]
+    mass_stop: bool,
     /// Name of a planted bug to switch on.
     #[arg(long)]
     planted_bug: Option<String>,
@@ -66,7 +73,12 @@ fn main() -> ExitCode {
 
     // The history runs on a new thread, because this thread may have drawn random numbers that do not depend on the seed.
     let Arguments { seed, faults_ms, verbose, .. } = arguments;
-    let kind = if arguments.autoscaler { HistoryKind::Autoscaler } else { HistoryKind::of_seed(seed) };
+    let kind = match arguments {
+        Arguments { autoscaler: true, .. } => HistoryKind::Autoscaler,
+        Arguments { gray: true, .. } => HistoryKind::Gray,
+        Arguments { mass_stop: true, .. } => HistoryKind::MassStop,
+        _ => HistoryKind::of_seed(seed),
+    };
     let history = std::thread::spawn(move || run::run(kind, seed, faults_ms, verbose));
     let Ok(outcome) = history.join() else { return ExitCode::from(VIOLATION_STATUS) };
 

@@ -9,6 +9,7 @@ use turmoil::Sim;
 
 use crate::autoscaler::{self, AutoscalerDay};
 use crate::faults::{FaultCounts, Faults};
+use crate::gray::{self, GrayHistory};
 use crate::invariants::InvariantChecks;
 use crate::workload::{Clients, WorkloadCounts};
 use crate::world::World;
@@ -44,6 +45,10 @@ pub(crate) enum HistoryKind {
     Exchange,
     /// Every host of a cluster is replaced under load. See [`autoscaler`].
     Autoscaler,
+    /// One host fails in part. See [`gray`].
+    Gray,
+    /// All directory nodes stop together. See [`gray`].
+    MassStop,
 }
 
 impl HistoryKind {
@@ -87,6 +92,8 @@ pub(crate) fn run(kind: HistoryKind, seed: u64, faults_ms: u64, verbose: bool) -
     let mut rng = Rng::new(seed);
     let plans = match kind {
         HistoryKind::Autoscaler => autoscaler::draw_plans(&mut rng),
+        HistoryKind::Gray => gray::draw_plans(&mut rng, 1, true),
+        HistoryKind::MassStop => gray::draw_plans(&mut rng, 3, false),
         HistoryKind::Exchange => exchange::draw_plans(&mut rng),
         HistoryKind::Formation => formation::draw_plans(seed, &mut rng),
         HistoryKind::Workload => draw_plans(seed, &mut rng),
@@ -111,12 +118,18 @@ pub(crate) fn run(kind: HistoryKind, seed: u64, faults_ms: u64, verbose: bool) -
 
     let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
-    if matches!(kind, HistoryKind::Workload | HistoryKind::Autoscaler) {
+    if !matches!(kind, HistoryKind::Exchange | HistoryKind::Formation) {
         let clients = clients.clone();
         sim.host("clients", move || clients.clone().run());
     }
     let result = match kind {
         HistoryKind::Autoscaler => AutoscalerDay::new(&mut sim, world, &mut checks, &clients).run(seed),
+        HistoryKind::Gray => {
+            GrayHistory { sim: &mut sim, world, checks: &mut checks, clients: &clients }.run_fault(seed)
+        }
+        HistoryKind::MassStop => {
+            GrayHistory { sim: &mut sim, world, checks: &mut checks, clients: &clients }.run_mass_stop()
+        }
         HistoryKind::Exchange => exchange::run(&mut sim, world),
         HistoryKind::Formation => formation::run(&mut sim, world),
         HistoryKind::Workload => run_workload(&mut sim, world, &mut faults, &mut checks, faults_ms),
@@ -211,7 +224,11 @@ fn run_workload(
 }
 
 /// Runs without faults until the cluster has recovered, for at most [`HEALING_MS`].
-fn run_until_healed(sim: &mut Sim<'_>, world: &World, checks: &mut InvariantChecks) -> Result<(), String> {
+pub(crate) fn run_until_healed(
+    sim: &mut Sim<'_>,
+    world: &World,
+    checks: &mut InvariantChecks,
+) -> Result<(), String> {
     let deadline_ms = world.now_ms() + HEALING_MS;
     while world.now_ms() < deadline_ms {
         world.step(sim)?;

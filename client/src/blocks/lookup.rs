@@ -175,6 +175,15 @@ impl LookupResult {
         }
     }
 
+    /// Replaces the replicas on `node` by those that this node has listed itself, in its lookup `own`.
+    fn with_replicas_of(mut self, node: NodeId, own: &Self) -> Self {
+        for (replicas, own_replicas) in self.replicas.iter_mut().zip(&own.replicas) {
+            replicas.retain(|replica| replica.node != node);
+            replicas.extend(own_replicas.iter().filter(|replica| replica.node == node));
+        }
+        self
+    }
+
     /// Returns the result of a lookup that no node has answered, in which every block is a miss.
     fn from_error(chain: &Chain, error: LookupError, trace: Option<TraceParent>) -> Self {
         let replicas = vec![Vec::new(); chain.len()];
@@ -289,8 +298,8 @@ impl BlockLocator {
         }
     }
 
-    /// Sends the lookup of `chain` to one node after the other, and returns the first valid answer. Also starts a
-    /// background refresh of the list of nodes if that list is old.
+    /// Sends the lookup of `chain`, and starts a background refresh of the list of nodes if that list is old. If the node on
+    /// this host is detached, a lookup of any age goes to that node too, because no other node lists its blocks.
     async fn send_lookup(
         &self,
         chain: &Chain,
@@ -298,6 +307,34 @@ impl BlockLocator {
         deadline: Instant,
     ) -> Result<LookupResult, LookupError> {
         self.discovery.refresh_nodes_if_old();
+        let detached = self.topology.detached_local_node().filter(|_| request.freshness.is_none());
+        let Some((local_node, local_peer)) = detached else {
+            return self.ask_any_node(chain, request, deadline).await;
+        };
+
+        let local_call =
+            self.peers.call_peer(&local_peer, request.clone(), deadline, &request_lookup, |peer, result| {
+                // The nodes in the answer are ignored, because the list of a detached node is outdated.
+                let answer = result.map_err(|failure| record_read_failure(peer, failure)).ok()?;
+                let is_valid = answer.node_id == local_node.0 && answer.blocks.len() == chain.len();
+                is_valid.then(|| parse_lookup(chain, answer))
+            });
+        // Boxed, so that the rare case does not enlarge the future of every lookup.
+        let both = futures::future::join(self.ask_any_node(chain, request, deadline), local_call);
+        match Box::pin(both).await {
+            (Ok(lookup), Some(local)) => Ok(lookup.with_replicas_of(local_node, &local)),
+            (Err(_), Some(local)) => Ok(local),
+            (result, None) => result,
+        }
+    }
+
+    /// Sends the lookup of `chain` to one node after the other, and returns the first valid answer.
+    async fn ask_any_node(
+        &self,
+        chain: &Chain,
+        request: v1::LookupBlocksRequest,
+        deadline: Instant,
+    ) -> Result<LookupResult, LookupError> {
         let mut answered_error = None;
         let attempts =
             self.peers.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, |peer, result| {

@@ -251,6 +251,11 @@ impl fmt::Display for NodeLabel {
 }
 
 impl FailureCause {
+    /// Whether nothing has responded at the address.
+    pub(crate) fn is_absence(&self) -> bool {
+        matches!(self, Self::ConnectionRefused | Self::ConnectTimeout | Self::Connection(_) | Self::Timeout)
+    }
+
     /// Returns the cause of a call whose connection has ended.
     pub(crate) fn closed() -> Self {
         Self::Connection("it was closed during a call".to_owned())

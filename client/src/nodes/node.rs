@@ -2,12 +2,13 @@
 
 use std::collections::HashSet;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Once, Weak};
+use std::sync::{Arc, LazyLock, Once};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, RdmaRoute, RdmaRoutes, Transport,
-    TransportKind, VerbsError, socket_path,
+    ConnectError, Connection, ConnectionLease, ConnectionOptions, Locality, RdmaDevices, RdmaRoute,
+    RdmaRoutes, SharedPool, TransferSpec, Transport, TransportEndpoint, TransportKind, VerbsError,
+    socket_path,
 };
 use hearth_proto::limits::{
     CALL_DEADLINE_MS_DEFAULT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, RDMA_CONNECT_MS_MAX,
@@ -18,9 +19,6 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
-use super::connections::{
-    ConnectionLease, ConnectionPool, PooledConnection, TransferSpec, TransportEndpoint,
-};
 use super::rdma::Rails;
 use super::service_health::ServiceHealth;
 use super::speed::NodeSpeed;
@@ -31,6 +29,9 @@ use crate::health::{
 
 /// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Limit of TCP connections to one node. With several, a small get does not wait behind all blocks of a large one. More
+/// than four did not shorten it further.
+const TCP_CONNECTIONS_MAX: usize = 4;
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
 /// a queue pair and half a MiB of locked memory at both ends, but its replacement delays a call.
 const RDMA_IDLE_FACTOR: u32 = 10;
@@ -86,7 +87,7 @@ pub(crate) struct DataPeer {
     speed: Mutex<NodeSpeed>,
     /// The RDMA routes to the node. A function that also locks `connections` takes that lock first.
     rails: Mutex<Rails>,
-    connections: Mutex<ConnectionPool>,
+    connections: SharedPool,
     socket_checked_at: Mutex<Instant>,
     /// Held while the first connection is opened, so that concurrent calls open only one.
     connecting: tokio::sync::Mutex<()>,
@@ -114,7 +115,7 @@ impl DataPeer {
             damaged_block: Mutex::default(),
             speed: Mutex::default(),
             rails: Mutex::default(),
-            connections: Mutex::default(),
+            connections: SharedPool::new(TCP_CONNECTIONS_MAX),
             socket_checked_at: Mutex::new(Instant::now()),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -240,9 +241,7 @@ impl DataPeer {
             }
         }
 
-        if *lease.endpoint() == TransportEndpoint::Tcp && lease.is_busy {
-            self.add_connection(config);
-        }
+        self.connections.grow_if_busy(&lease, config.idle_timeout, || self.connect_extra(config));
         Ok(lease)
     }
 
@@ -322,15 +321,7 @@ impl DataPeer {
         let connected = self.connect(config, deadline).await;
         let connection = self.check_node(connected)?;
         self.log_first_use(&connection);
-
-        let endpoint = if connection.transport_kind() == TransportKind::Shm {
-            TransportEndpoint::Shm
-        } else {
-            TransportEndpoint::Tcp
-        };
-        let mut connections = self.connections.lock();
-        let pooled = connections.replace(connection, endpoint);
-        Ok(pooled.lease(spec.bytes))
+        Ok(self.connections.lock().replace(connection, spec.bytes))
     }
 
     /// Returns the connection of a successful attempt if its handshake names this node and its cluster. The check is
@@ -360,13 +351,18 @@ impl DataPeer {
         }
     }
 
-    /// Starts a background task that opens an extra TCP connection and closes it after an idle period, if the pool allows
-    /// one more. No call waits for the task, and its failure does not count against the node.
-    fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
-        let mut connections = self.connections.lock();
-        if connections.begin_growth() {
-            let task = keep_extra_connection(Arc::downgrade(self), self.address.clone(), config.clone());
-            connections.extra_connections.spawn(task);
+    /// Returns an attempt to open an extra TCP connection. No call waits for it, and its failure does not count against the
+    /// node. The pool of this peer owns the attempt, which therefore holds no strong reference to the peer.
+    fn connect_extra(
+        self: &Arc<Self>,
+        config: &ClientConfig,
+    ) -> impl Future<Output = Option<Connection>> + use<> {
+        let peer = Arc::downgrade(self);
+        let address = self.address.clone();
+        let options = connection_options(config);
+        async move {
+            let connected = Connection::tcp(&address, options, Instant::now() + CONNECT_TIMEOUT).await;
+            peer.upgrade()?.check_node(connected).ok()
         }
     }
 
@@ -397,7 +393,7 @@ impl DataPeer {
             let connected = Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await;
             if let Ok(connection) = peer.check_node(connected) {
                 peer.log_first_use(&connection);
-                peer.connections.lock().replace(connection, TransportEndpoint::Shm);
+                peer.connections.lock().replace(connection, 0);
             }
         });
     }
@@ -468,7 +464,8 @@ impl DataPeer {
         } else {
             match self.check_node(connected) {
                 Ok(connection) => {
-                    self.add_rdma_connection(connection, route, idle_timeout);
+                    self.log_first_use(&connection);
+                    self.connections.add_rdma(connection, route.clone(), idle_timeout);
                     has_succeeded = true;
                 }
                 Err(cause) => self.warn_of_failed_route(route, &cause),
@@ -478,22 +475,6 @@ impl DataPeer {
         self.rails.lock().finish_connecting(route, has_succeeded, Instant::now());
         self.close_spare_rails();
         self.rdma_attempt_ended.notify_waiters();
-    }
-
-    /// Adds an RDMA connection to the pool in place of the TCP connections. Starts a task that closes the connection when
-    /// it has been idle for `idle_timeout`.
-    fn add_rdma_connection(
-        self: &Arc<Self>,
-        connection: Connection,
-        route: &RdmaRoute,
-        idle_timeout: Duration,
-    ) {
-        self.log_first_use(&connection);
-        let mut connections = self.connections.lock();
-        let pooled = connections.replace(connection, TransportEndpoint::Rdma(route.clone()));
-        let task = close_when_idle(Arc::downgrade(self), Arc::downgrade(pooled), idle_timeout);
-        connections.remove_finished_tasks();
-        connections.extra_connections.spawn(task);
     }
 
     /// Logs the first failure to connect to this node by RDMA.
@@ -590,43 +571,6 @@ fn warn_of_unusable_rdma(error: &VerbsError) {
     let fix = error.fix();
     WARNING
         .call_once(|| tracing::warn!("blocks use TCP although this host has RDMA devices: {error}; {fix}"));
-}
-
-/// Opens an extra TCP connection to a node, adds it to the node's pool, and closes it when it has become idle.
-///
-/// The peer owns this task, so the task holds no strong reference to the peer while it waits.
-async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: ClientConfig) {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
-    let connected = Connection::tcp(&address, connection_options(&config), deadline).await;
-    let connection = match peer.upgrade() {
-        Some(peer) => peer.check_node(connected).ok(),
-        None => return,
-    };
-    if connection.is_none() {
-        // No other attempt can begin until `finish_growth`. The pause keeps calls from connecting again and again to a
-        // node that is at its connection limit.
-        tokio::time::sleep(config.idle_timeout).await;
-    }
-
-    let added = match peer.upgrade() {
-        Some(peer) => peer.connections.lock().finish_growth(connection),
-        None => return,
-    };
-    let Some(pooled) = added else { return };
-    close_when_idle(peer, pooled, config.idle_timeout).await;
-}
-
-/// Checks a connection every `idle_timeout`, and closes it if no call has used it since the previous check. Also returns
-/// if the node or the connection is gone, or if the connection has become the pool's first one, which stays open.
-async fn close_when_idle(peer: Weak<DataPeer>, pooled: Weak<PooledConnection>, idle_timeout: Duration) {
-    loop {
-        tokio::time::sleep(idle_timeout).await;
-        let Some(peer) = peer.upgrade() else { return };
-        let must_check_again = peer.connections.lock().retain_if_used(&pooled);
-        if !must_check_again {
-            return;
-        }
-    }
 }
 
 /// Returns the RDMA routes of this client to a node with these comma-separated addresses.

@@ -47,10 +47,16 @@ struct KnownNodes {
     nodes: BTreeMap<NodeId, KnownNode>,
     /// The node that has answered at the first seed address.
     first_seed_node: Option<NodeId>,
+    /// The node on this host that has answered in place of absent seeds.
+    substitute_seed_node: Option<NodeId>,
     /// The node that is preferred for puts: one on this host, or else `first_seed_node`.
     local_node: Option<NodeId>,
     /// Whether `local_node` runs on this host.
     is_local_on_host: bool,
+    /// The gRPC services of `local_node`, which may have another address than the node advertises.
+    local_peer: Option<Arc<ControlPeer>>,
+    /// Whether `local_node` has reported that its metadata has stopped.
+    is_local_metadata_stopped: bool,
     refreshed_at: Option<Instant>,
     failover: Option<Failover>,
     used_transports: Arc<UsedTransports>,
@@ -222,6 +228,34 @@ impl Topology {
         let mut known = self.known.write();
         known.is_local_on_host = own_node.is_some();
         known.local_node = own_node.or(known.first_seed_node);
+        known.local_peer = match known.local_node {
+            Some(node) if known.first_seed_node == Some(node) => self.seeds.first().cloned(),
+            Some(node) => known.nodes.get(&node).and_then(|node| node.control_peer.clone()),
+            None => None,
+        };
+    }
+
+    /// Records that a node on this host has answered in place of absent seeds.
+    pub(crate) fn set_substitute_seed(&self, node: NodeId) {
+        self.known.write().substitute_seed_node = Some(node);
+    }
+
+    /// Records whether the metadata of `node` has stopped, if that is the local node.
+    pub(crate) fn set_metadata_stopped(&self, node: NodeId, is_stopped: bool) {
+        let mut known = self.known.write();
+        if known.local_node == Some(node) {
+            known.is_local_metadata_stopped = is_stopped;
+        }
+    }
+
+    /// Returns the node on this host and its gRPC services, if the client asks a substitute although that node responds.
+    /// The substitute does not know the blocks of that node.
+    pub(crate) fn detached_local_node(&self) -> Option<(NodeId, Arc<ControlPeer>)> {
+        let known = self.known.read();
+        let detached = &known.failover.as_ref()?.detached;
+        let local_node = known.responding_local_node()?;
+        let is_local = known.local_peer.as_ref()?.address == detached.address;
+        is_local.then(|| (local_node, Arc::clone(detached)))
     }
 
     /// Returns the best node on this host: the one at the first seed if it stores blocks, or else the largest one.
@@ -229,7 +263,7 @@ impl Topology {
         let first_seed = &self.seeds.first()?.address;
         // No list that several hosts share has such an address, so the caller has chosen this node.
         if is_loopback(first_seed) {
-            return known.first_seed_node;
+            return known.first_seed_node.or(known.substitute_seed_node);
         }
 
         let largest_bytes = known.largest_warm_bytes();
@@ -285,7 +319,7 @@ impl Topology {
         }
 
         let substitute = known.failover.as_ref().map(|failover| &failover.substitute);
-        for preferred in known.discovered_local_peer().into_iter().chain(substitute) {
+        for preferred in known.preferred_local_peer().into_iter().chain(substitute) {
             control_peers.retain(|peer| peer.address != preferred.address);
             control_peers.insert(0, Arc::clone(preferred));
         }
@@ -317,10 +351,10 @@ impl Topology {
         known.up_node(node)?.control_peer.clone()
     }
 
-    /// Returns the block service of a node that is known and up.
+    /// Returns the block service of a node that is known and up, or is the responding node on this host.
     pub(crate) fn data_peer(&self, node: NodeId) -> Option<Arc<DataPeer>> {
         let known = self.known.read();
-        Some(Arc::clone(&known.up_node(node)?.data_peer))
+        Some(Arc::clone(&known.usable_node(node)?.data_peer))
     }
 
     /// The node that stores the client's new blocks; `None` until [`Self::choose_local_node`] has found one.
@@ -376,6 +410,9 @@ impl Topology {
     /// The local node comes first, unless it is draining or exists only to vote in Raft. Regular nodes follow, then very
     /// small ones, and draining ones come last. `spread` rotates the regular and the small nodes, so that different puts
     /// prefer different ones.
+    ///
+    /// The node on this host remains the first one while it responds, even if the cluster lists it as down: the fault may
+    /// be in the link to all other nodes. If its metadata has stopped, it comes last, because the links work then.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
         let largest_bytes = known.largest_warm_bytes();
@@ -400,6 +437,15 @@ impl Topology {
         }
 
         peers.extend(known.data_peers_of_class(WriteClass::Draining, largest_bytes));
+
+        if let Some(local_node) = known.local_node.and_then(|id| known.usable_node(id))
+            && !local_node.is_up()
+        {
+            let is_preferred =
+                !known.is_local_metadata_stopped && !is_only_voter(&local_node.description, largest_bytes);
+            let position = if is_preferred { 0 } else { peers.len() };
+            peers.insert(position, Arc::clone(&local_node.data_peer));
+        }
         peers
     }
 
@@ -428,12 +474,23 @@ impl KnownNodes {
         self.nodes.get(&id).filter(|node| node.is_up())
     }
 
-    /// Returns the gRPC services of the local node, if it is up and is not the node at the first seed.
-    fn discovered_local_peer(&self) -> Option<&Arc<ControlPeer>> {
-        if self.local_node == self.first_seed_node {
-            return None;
-        }
-        self.up_node(self.local_node?)?.control_peer.as_ref()
+    /// Returns a node that is up, or that is the responding node on this host.
+    fn usable_node(&self, id: NodeId) -> Option<&KnownNode> {
+        self.nodes.get(&id).filter(|node| node.is_up() || self.responding_local_node() == Some(id))
+    }
+
+    /// Returns the node on this host, unless it was removed or its latest gRPC call has failed.
+    fn responding_local_node(&self) -> Option<NodeId> {
+        let local_node = self.local_node.filter(|_| self.is_local_on_host)?;
+        let responds = self.local_peer.as_ref()?.health.current_failure().is_none();
+        (responds && self.nodes.get(&local_node)?.may_be_local()).then_some(local_node)
+    }
+
+    /// Returns the gRPC services of the local node, unless it was removed. A node that is listed as down is included,
+    /// because only a call shows whether it responds.
+    fn preferred_local_peer(&self) -> Option<&Arc<ControlPeer>> {
+        let local_node = self.nodes.get(&self.local_node?)?;
+        self.local_peer.as_ref().filter(|_| local_node.may_be_local())
     }
 
     /// Returns the nodes that this client asks if its seeds fail: at most [`FALLBACK_NODES_MAX`] of those that are up. In

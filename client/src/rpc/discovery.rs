@@ -11,6 +11,7 @@ use hearth_proto::{ClusterId, NodeId, v1};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use super::local_seed::{are_all_absent, find_local_seed};
 use super::{
     ClusterChoice, PeerCaller, PeerResult, RetryPolicy, detect_block_ports, halfway_to, record_read_failure,
 };
@@ -125,13 +126,13 @@ impl Discovery {
     }
 
     /// Asks one node after the other for its list of nodes, and updates the known nodes from the first answer. Returns
-    /// the address of the answering node, and the answer. If no node answers, checks whether a seed has the wrong port,
-    /// so that the error can name the right one.
+    /// the address of the answering node, and the answer. If no node answers, asks the node on this host. If that fails too,
+    /// checks whether a seed has the wrong port, so that the error can name the right one.
     async fn nodes_of_any(
         &self,
         deadline: Instant,
     ) -> Result<(String, v1::ListNodesResponse), DiscoveryError> {
-        let request = v1::ListNodesRequest {};
+        let request = v1::ListNodesRequest::default();
         let attempts =
             self.peers.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, |peer, result| {
                 let seed = peer.address.clone();
@@ -146,11 +147,30 @@ impl Discovery {
         match attempts.await {
             Ok(result) => result,
             Err(mut failures) => {
-                // Without the box, the futures of callers nest deeper than the compiler's default limit.
+                // Without the boxes, the futures of callers nest deeper than the compiler's default limit.
+                if are_all_absent(&failures)
+                    && let Some(answer) = self.nodes_of_local_seed(deadline).boxed().await
+                {
+                    return Ok(answer);
+                }
                 detect_block_ports(&self.config, &mut failures, deadline).boxed().await;
                 Err(discovery_error(failures, self.config.cluster))
             }
         }
+    }
+
+    /// Continues with the node on this host in place of absent seeds, if that node belongs to the client's cluster.
+    async fn nodes_of_local_seed(&self, deadline: Instant) -> Option<(String, v1::ListNodesResponse)> {
+        let (peer, answer) = find_local_seed(&self.config, &self.topology, halfway_to(deadline)).await?;
+        let answer = self.accept_nodes(&peer, Ok(answer)).ok()?;
+        self.topology.set_substitute_seed(NodeId(answer.node_id));
+        self.topology.choose_local_node();
+        tracing::warn!(
+            "no seed responds ({}); this client uses the node on its host at {}, which is in the same cluster",
+            self.config.seeds.join(","),
+            peer.address
+        );
+        Some((peer.address.clone(), answer))
     }
 
     /// Asks one node for its list of nodes, even if that node is paused. Updates the known nodes and the health of the
@@ -160,7 +180,7 @@ impl Discovery {
         control_peer: &ControlPeer,
         until: Instant,
     ) -> Result<v1::ListNodesResponse, FailureCause> {
-        let request = v1::ListNodesRequest {};
+        let request = v1::ListNodesRequest::default();
         let call = self.peers.call_peer(control_peer, request, until, &request_nodes, |peer, result| {
             self.accept_nodes(peer, result)
         });
@@ -191,6 +211,7 @@ impl Discovery {
         }
         self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
         self.topology.choose_local_node();
+        self.topology.set_metadata_stopped(NodeId(answer.node_id), answer.is_metadata_stopped);
         Ok(answer)
     }
 

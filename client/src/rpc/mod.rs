@@ -8,6 +8,7 @@ mod claims;
 mod cluster_choice;
 mod discovery;
 mod engines;
+mod local_seed;
 mod peer_caller;
 mod pins;
 mod salts;

@@ -87,7 +87,7 @@ impl ClusterAnswer {
 /// failed.
 pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAnswer, Arc<ControlPeer>> {
     let mut service = DirectoryClient::new(peer.channel.clone());
-    let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { return Err(peer) };
+    let Ok(response) = service.list_nodes(v1::ListNodesRequest::default()).await else { return Err(peer) };
     let listed = response.into_inner();
     match ClusterLabel::from_wire(&listed.cluster_id, &listed.cluster_name) {
         Some(cluster) => Ok(ClusterAnswer { peer, cluster, is_suspended: listed.is_suspended }),

@@ -61,7 +61,7 @@ async fn find_listen_port(block_address: &str, node: &PeerInfo, tls: Option<&Tls
     for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
         let candidate = ControlPeer::new(&format!("{host}:{port}"), tls)?;
         let mut service = DirectoryClient::new(candidate.channel);
-        let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { continue };
+        let Ok(response) = service.list_nodes(v1::ListNodesRequest::default()).await else { continue };
         let answer = response.into_inner();
         let is_same_node = answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0;
         if is_same_node {

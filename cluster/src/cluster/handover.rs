@@ -9,7 +9,7 @@ use hearth_proto::{NodeId, planted_bug, v1};
 use crate::membership::Registration;
 use crate::node::NodeParts;
 use crate::raft::Group;
-use crate::state::is_serving;
+use crate::state::{Control, is_serving};
 
 /// Longest wait for the commit of the announcement, in election timeouts. If all nodes stop at once, no majority may be
 /// left to commit it, and each node then stops after this time.
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Announces the end of this process, and waits until no group needs it or `deadline` has passed.
 pub(super) async fn hand_over(node: &NodeParts, registration: &Registration, deadline: Instant) {
     planted_bug!(StopNotAnnounced => return);
-    if !has_majority(node) {
+    if is_cluster_stopping(node) {
         return;
     }
     let timeout = Duration::from_millis(node.tuning.election_ms.end) * ANNOUNCEMENT_ELECTIONS;
@@ -37,33 +37,50 @@ pub(super) async fn hand_over(node: &NodeParts, registration: &Registration, dea
     }
 }
 
-/// Whether most voters of the control group run and have not announced their end. Otherwise the whole cluster is stopping.
-fn has_majority(node: &NodeParts) -> bool {
+/// Whether most voters of the control group are stopping or down, and no other node could take their votes.
+fn is_cluster_stopping(node: &NodeParts) -> bool {
     let control = node.control.read();
     let voters = control.members().voters;
-    let staying = voters.iter().filter(|voter| control.node(**voter).is_some_and(is_staying));
-    staying.count() > voters.len() / 2
+    !has_majority(&control, &voters) && !has_future_voter(&control, &voters)
 }
 
-fn is_staying(record: &v1::NodeRecord) -> bool {
-    is_serving(record) && !record.is_stopping
-}
-
-/// Whether this node has a vote or the leadership of `group`, and another member could take it.
+/// Whether this node has a vote or the leadership of `group`, and should wait until another node has taken it.
 fn awaits_successor(node: &NodeParts, group: &Group) -> bool {
+    let own_id = node.config.node_id;
     let members = group.membership();
-    if !members.voters.contains(&node.config.node_id) || group.stopped().is_some() {
+    if !members.voters.contains(&own_id) || group.stopped().is_some() {
         return false;
     }
     let is_leader = group.leading_term().is_some();
 
     let control = node.control.read();
-    let is_successor = |member: &NodeId| {
-        let may_vote = |record: &v1::NodeRecord| is_staying(record) && !record.draining;
-        *member != node.config.node_id && control.node(*member).is_some_and(may_vote)
-    };
+    let is_successor = |member: &NodeId| *member != own_id && control.node(*member).is_some_and(may_vote);
+    // A new learner needs a copy of the directory, so the node waits for one only if the group would otherwise stop.
+    let awaits_learner =
+        !has_majority(&control, &members.voters) && has_future_voter(&control, &members.voters);
+    planted_bug!(NewLearnerNotAwaited => let awaits_learner = false);
     // During a change, the group needs a majority of the old voters too.
     members.joint
+        || awaits_learner
         || members.learners.iter().any(is_successor)
         || (is_leader && members.voters.iter().any(is_successor))
+}
+
+/// Whether most `voters` run and have not announced their end.
+fn has_majority(control: &Control, voters: &[NodeId]) -> bool {
+    let staying = voters.iter().filter(|voter| control.node(**voter).is_some_and(is_staying));
+    staying.count() > voters.len() / 2
+}
+
+/// Whether a node outside `voters` could get a vote.
+fn has_future_voter(control: &Control, voters: &[NodeId]) -> bool {
+    control.nodes().any(|node| may_vote(node) && !voters.contains(&NodeId(node.node_id)))
+}
+
+fn may_vote(record: &v1::NodeRecord) -> bool {
+    is_staying(record) && !record.draining && !record.storage_only
+}
+
+fn is_staying(record: &v1::NodeRecord) -> bool {
+    is_serving(record) && !record.is_stopping
 }

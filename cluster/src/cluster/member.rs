@@ -11,7 +11,9 @@ use crate::blocks::{
 };
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{MemberError, StartError};
-use crate::membership::{FailureDetector, HeartbeatReceiver, Introductions, OtherClusters, Registration};
+use crate::membership::{
+    FailureDetector, HeartbeatReceiver, Introductions, OtherClusters, Prober, Registration, SeedCheck,
+};
 use crate::node::NodeParts;
 use crate::roles::leader::{LeaderDuties, PeerProposals};
 use crate::roles::{Follower, Roles};
@@ -25,6 +27,8 @@ pub(crate) struct RunningMember {
     pub(super) other_clusters: Arc<OtherClusters>,
     pub(super) heartbeats: Arc<HeartbeatReceiver>,
     pub(crate) registration: Arc<Registration>,
+    pub(super) prober: Prober,
+    pub(super) seed_check: SeedCheck,
     pub(crate) roles: Arc<Roles>,
     pub(super) readiness: Readiness,
     duties: LeaderDuties,
@@ -73,6 +77,8 @@ impl RunningMember {
         let (roles, follower) = Roles::new(node.clone(), introductions.clone());
         let roles = Arc::new(roles);
         let member = Self {
+            prober: Prober::new(&node, registration.clone()),
+            seed_check: SeedCheck::new(&node),
             readiness: Readiness::new(&node, introductions.clone(), registration.clone(), roles.clone()),
             duties: LeaderDuties::new(&node, failure_detector.clone()),
             peer_proposals: Arc::new(PeerProposals::new(&node, introductions.clone(), failure_detector)),
@@ -94,13 +100,15 @@ impl RunningMember {
     }
 
     /// Runs the background tasks that work without a registration, until the node is shut down. They keep contact with
-    /// the other members and the seeds, update this node's role, relay the control state, send announcements and fetch
+    /// the other members and the seeds, probe the links, update this node's role, relay the control state, send announcements and fetch
     /// hints.
     async fn stay_connected(self: Arc<Self>, follower: Follower) {
         let work = async {
             tokio::join!(
                 self.introductions.find_members(),
                 self.other_clusters.call_seeds(|| self.follows_directory_node()),
+                self.seed_check.run(),
+                self.prober.probe_control_ports(),
                 self.roles.keep_updated(),
                 follower.run(),
                 self.roles.while_directory_runs(|node| async move { node.relay().watch_leaders().await }),

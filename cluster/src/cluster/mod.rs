@@ -1,6 +1,6 @@
 //! Handle of a running member, with every operation that other crates may call.
 //!
-//! The methods for purges are in `purges.rs`. The feature `sim` adds methods for the checkers of the simulation, which are
+//! The methods for purges are in `purges.rs`, and those for links and seeds in `network.rs`. The feature `sim` adds methods for the checkers of the simulation, which are
 //! in `sim/view.rs`.
 
 mod bootstrap;
@@ -9,9 +9,9 @@ mod gateways;
 mod group_status;
 mod handover;
 mod member;
+mod network;
 mod purges;
 mod readiness;
-mod router_choice;
 mod service;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -32,7 +32,6 @@ use tonic::transport::Channel;
 
 pub use self::format::check_metadata_format;
 use self::member::RunningMember;
-use self::router_choice::choose_router;
 pub use self::service::grpc_server;
 use crate::blocks::{BlockSource, ClaimGrant, ClaimResult, PinResult, PinTarget, WatchResult};
 use crate::config::{ClusterConfig, Tuning};
@@ -640,9 +639,7 @@ impl Cluster {
     /// longest. `None` if no voter is up.
     pub fn router(&self) -> Option<v1::Node> {
         let control = self.0.node.control.read();
-        let members = control.members();
-        let voters = members.voters.iter().filter_map(|id| control.node(*id));
-        control.describe_nodes(choose_router(voters)).pop()
+        control.describe_nodes(control.router()).pop()
     }
 
     /// Whether this process is the [router](Self::router). A restarted node does not inherit the role from its previous

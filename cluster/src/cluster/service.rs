@@ -1,4 +1,4 @@
-//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, and the calls of storage nodes.
+//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, probes, and the calls of storage nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -175,6 +175,14 @@ impl ClusterRpc for ClusterService {
         request: Request<v1::AdmitResyncRequest>,
     ) -> Result<Response<Self::AdmitResyncStream>, Status> {
         self.0.peer_proposals.admit_resync(request.get_ref()).map(Response::new)
+    }
+
+    async fn probe_link(
+        &self,
+        request: Request<v1::ProbeLinkRequest>,
+    ) -> Result<Response<v1::ProbeLinkResponse>, Status> {
+        check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
+        self.0.prober.respond(request.into_inner()).map(Response::new)
     }
 
     async fn send_heartbeat(

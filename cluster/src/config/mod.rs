@@ -180,6 +180,16 @@ impl Tuning {
         }
     }
 
+    /// Interval at which a node probes the links to its peers.
+    pub(crate) fn probe_interval(&self) -> Duration {
+        Duration::from_millis(self.election_ms.end * 5 / 2)
+    }
+
+    /// Timeout of each half of a probe. A node that is this late for its peers would also lose its leadership.
+    pub(crate) fn probe_timeout(&self) -> Duration {
+        Duration::from_millis(self.election_ms.end * 2)
+    }
+
     /// Longest pause between two messages of a directory node to a storage node.
     pub(crate) fn relay_interval(&self) -> Duration {
         Duration::from_millis(self.election_ms.end / 2)

@@ -83,4 +83,16 @@ hearth_proto::planted_bugs! {
     ExpiredHostRefused,
     /// A new node joins any cluster that answers at one of its seeds.
     StrangerJoined,
+    /// Voters that stop together do not wait for a new learner.
+    NewLearnerNotAwaited,
+    /// The leader declares silent nodes down although they respond to probes.
+    SilenceTrusted,
+    /// A leader that other nodes cannot use keeps its role.
+    UnusableLeaderKept,
+    /// A storage node keeps following a directory node that other nodes cannot use.
+    UnusableNodeFollowed,
+    /// Probes send no large message.
+    ProbesAreSmall,
+    /// A probe succeeds if an old connection works.
+    OldConnectionTrusted,
 }

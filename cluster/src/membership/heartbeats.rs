@@ -8,7 +8,7 @@ use v1::send_heartbeat_response::Result as HeartbeatReply;
 
 use super::failure_detector::FailureDetector;
 use super::other_clusters::RecentMember;
-use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, not_leader};
+use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, not_leader};
 use crate::state::Control;
 
 /// How far the incarnation of a node may be ahead of the state that this leader has applied.
@@ -20,6 +20,7 @@ pub(crate) struct HeartbeatReceiver {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     leaders: Arc<Leaders>,
+    links: Arc<Links>,
     failure_detector: Arc<FailureDetector>,
     /// The last reported member of another cluster that takes precedence.
     preceding_member: RecentMember,
@@ -33,6 +34,7 @@ impl HeartbeatReceiver {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
             leaders: parts.leaders.clone(),
+            links: parts.links.clone(),
             failure_detector,
             preceding_member: RecentMember::default(),
             exhausted_node: RecentMember::default(),
@@ -43,12 +45,14 @@ impl HeartbeatReceiver {
     /// the leader that it knows.
     ///
     /// An acknowledgement repeats two recent reports of any node, so that all nodes learn of them: a member of another
-    /// cluster that takes precedence over this one, and a node without file descriptors.
+    /// cluster that takes precedence over this one, and a node without file descriptors. It also names the unusable
+    /// directory nodes.
     pub(crate) fn receive(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
         let Some(term) = self.groups.control().and_then(|group| group.leading_term()) else {
             let leader = self.leaders.leader_with_address(GroupId::CONTROL);
             return HeartbeatReply::NotLeader(not_leader(leader));
         };
+        let diagnosis = self.links.diagnosis();
         let control = self.control.read();
         let sender = match self.check_sender(&control, heartbeat) {
             Ok(record) => record,
@@ -65,7 +69,9 @@ impl HeartbeatReceiver {
         if heartbeat.lacks_descriptors {
             self.exhausted_node.set(&sender.name);
         }
+        let unusable_nodes = diagnosis.unusable_nodes().filter(|node| control.has_member(*node));
         HeartbeatReply::Ack(v1::HeartbeatAck {
+            unusable_node_ids: unusable_nodes.map(|node| node.0).collect(),
             preceding_member: self.preceding_member.current().unwrap_or_default(),
             exhausted_node: self.exhausted_node.current().unwrap_or_default(),
         })

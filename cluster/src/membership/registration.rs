@@ -18,7 +18,7 @@ use super::introductions::Introductions;
 use super::other_clusters::{OtherClusters, RecentMember};
 use crate::config::{ClusterConfig, HEARTBEAT_MS, Tuning};
 use crate::error::{MemberError, ProposeError};
-use crate::node::{ControlState, Leaders, NodeParts, Proposer, leader_from_wire};
+use crate::node::{ControlState, Leaders, Links, NodeParts, Proposer, leader_from_wire};
 use crate::raft::{MemberContact, Peers};
 use crate::state::command;
 
@@ -36,6 +36,7 @@ pub(crate) struct Registration {
     tuning: Tuning,
     control: Arc<ControlState>,
     leaders: Arc<Leaders>,
+    links: Arc<Links>,
     proposer: Arc<Proposer>,
     peers: Peers,
     introductions: Arc<Introductions>,
@@ -65,6 +66,7 @@ impl Registration {
             tuning: parts.tuning.clone(),
             control: parts.control.clone(),
             leaders: parts.leaders.clone(),
+            links: parts.links.clone(),
             proposer: parts.proposer.clone(),
             peers: parts.peers.clone(),
             introductions,
@@ -253,7 +255,7 @@ impl Registration {
     }
 
     /// Sends heartbeats until the cluster no longer considers this incarnation up or the registration is outdated, and
-    /// returns the reason. Records what the leader's acknowledgements report about other clusters and exhausted nodes.
+    /// returns the reason. Records what the leader's acknowledgements report about other clusters and other nodes.
     async fn send_heartbeats(&self, incarnation: Incarnation) -> HeartbeatEnd {
         let mut interval = heartbeat_interval();
         let mut member_position = 0;
@@ -269,6 +271,7 @@ impl Registration {
                 Some(HeartbeatReply::Ack(ack)) => {
                     self.other_clusters.record_confirmed(&ack.preceding_member);
                     self.confirmed_exhaustion.set(&ack.exhausted_node);
+                    self.links.record_named_unusable(&ack.unusable_node_ids);
                 }
                 Some(HeartbeatReply::NotLeader(_)) | None => {}
             }

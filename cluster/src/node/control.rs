@@ -12,6 +12,7 @@ use hearth_proto::{DirectoryGroups, GroupId, LogIndex, NodeId, v1};
 use parking_lot::RwLockReadGuard;
 use tokio::sync::watch;
 
+use super::router_choice::choose_router;
 use crate::raft::{ApplyEvents, ControlCopies, LoadedGroup, Members, ReplicatedState};
 use crate::state::{Control, State};
 
@@ -161,6 +162,11 @@ impl ControlView<'_> {
     /// Whether a node is a directory node.
     pub(crate) fn has_member(&self, node: NodeId) -> bool {
         self.0.has_member(node)
+    }
+
+    /// The node that is the router: the voter that has been up longest. `None` if no voter is up.
+    pub(crate) fn router(&self) -> Option<&v1::NodeRecord> {
+        choose_router(self.members().voters.iter().filter_map(|id| self.node(*id)))
     }
 
     /// A number that changes whenever a node or the directory nodes change.

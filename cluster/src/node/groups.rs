@@ -337,6 +337,12 @@ impl LocalGroups {
         self.has_failed_update.store(result.is_err(), Ordering::Relaxed);
     }
 
+    /// Returns the duration of the longest recent sync of the log, if syncs keep taking longer than an election timeout.
+    pub(crate) fn slow_sync_duration(&self) -> Option<Duration> {
+        let storage = self.storage.try_lock().ok()?;
+        storage.as_ref()?.sync.slow_duration(Duration::from_millis(self.tuning.election_ms.end))
+    }
+
     /// Stops the groups and closes the folder.
     pub(crate) async fn stop(&self) {
         // Without the storage no further groups start.

@@ -2,6 +2,7 @@
 //!
 //! - [`ControlState`]: this node's newest copy of the control state
 //! - [`LocalGroups`]: the Raft groups that run on this node; a storage node has none
+//! - [`Links`]: which nodes reach each other, and which ones must hold no role
 //! - [`Leaders`]: which node leads each group, and which directory nodes exist
 //! - [`Reads`]: waits until a copy is as new as a read requires
 //! - [`Proposer`]: commits commands through the leader of a group
@@ -10,9 +11,11 @@
 mod control;
 mod groups;
 mod leaders;
+mod links;
 mod proposals;
 mod reads;
 pub(crate) mod replicas;
+mod router_choice;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,6 +29,8 @@ pub(crate) use self::control::{ControlState, ControlView};
 use self::groups::OpenFolder;
 pub(crate) use self::groups::{GroupSet, LocalGroups, SaveOutcome};
 pub(crate) use self::leaders::{Leaders, RelayedLeader, leader_from_wire, not_leader};
+pub use self::links::NetworkProblems;
+pub(crate) use self::links::{LeaderChange, LinkDiagnosis, Links};
 pub(crate) use self::proposals::{
     ProposalGate, ProposalStream, Proposer, outdated_build, pause_before_retry, removal_risk,
 };
@@ -43,6 +48,7 @@ pub(crate) struct NodeParts {
     pub(crate) peers: Peers,
     pub(crate) control: Arc<ControlState>,
     pub(crate) groups: Arc<LocalGroups>,
+    pub(crate) links: Arc<Links>,
     pub(crate) leaders: Arc<Leaders>,
     pub(crate) reads: Arc<Reads>,
     pub(crate) gate: Arc<ProposalGate>,
@@ -83,6 +89,7 @@ impl NodeParts {
             stopping.clone(),
         ));
 
+        let links = Arc::new(Links::new(tuning.clone(), control.clone(), groups.clone()));
         let leaders = Arc::new(Leaders::new(control.clone(), groups.clone(), peers.clone()));
         let reads = Arc::new(Reads::new(control.clone(), groups.clone(), leaders.clone(), peers.clone()));
         let gate = Arc::new(ProposalGate::new(
@@ -99,7 +106,7 @@ impl NodeParts {
             gate.clone(),
             peers.clone(),
         ));
-        Ok(Self { config, tuning, peers, control, groups, leaders, reads, gate, proposer, stopping })
+        Ok(Self { config, tuning, peers, control, groups, links, leaders, reads, gate, proposer, stopping })
     }
 }
 

@@ -20,6 +20,7 @@ pub(crate) mod transports;
 mod write_batch;
 
 pub use accept::AcceptGuard;
+pub use client::pool::{ConnectionLease, ConnectionPool, SharedPool, TransferSpec, TransportEndpoint};
 pub use client::{Connection, ConnectionOptions, TransferMemory, TransportKind};
 pub use error::{ConnectError, ConnectionError};
 pub(crate) use io::{ReadHalf, WriteHalf};

@@ -29,6 +29,6 @@ pub(crate) use confinement::confine_pages;
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
 pub use server::Arena;
 pub(crate) use server::{ClientLeases, ClientStaging, GrantedLease, ShmOffer, ShmQuotas, ShmServer};
-pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, socket_path};
+pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, local_control_addresses, socket_path};
 pub use staging::StagingBuf;
 pub(crate) use staging::StagingMemory;

@@ -36,7 +36,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Salts, Status, Workers};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 95] = [
+pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -46,6 +46,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 95] = [
     ("/hearth.v1.Cluster/AdmitResync", Membership),
     ("/hearth.v1.Cluster/FollowControl", Membership),
     ("/hearth.v1.Cluster/JoinCluster", Membership),
+    ("/hearth.v1.Cluster/ProbeLink", Membership),
     ("/hearth.v1.Cluster/ProposeCommand", Membership),
     ("/hearth.v1.Cluster/ProposeCommandsInOrder", Membership),
     ("/hearth.v1.Cluster/QueryDirectory", Membership),

@@ -58,6 +58,8 @@ pub(crate) const KINDS: &[FindingKind] = &[
     TWO_CLUSTERS,
     FOREIGN_SEED,
     FOREIGN_CALLER,
+    SEEDS_LOST,
+    SYNCS_SLOW,
     DIRECTORY_FULL,
     DRIVE_FAILED,
     EXTENTS_FAILED,
@@ -80,6 +82,8 @@ pub(crate) const KINDS: &[FindingKind] = &[
     ROUTER_MEMORY_FULL,
     RETENTION_BUDGET_SMALL,
     NODE_DOWN,
+    NETWORK_FAULT,
+    LINK_FAILED,
     DUPLICATE_NAME,
     DESCRIPTORS_EXHAUSTED,
     FEW_VOTERS,
@@ -166,6 +170,25 @@ pub(super) const FOREIGN_CALLER: FindingKind = FindingKind {
     scope: FindingScope::Node,
     title: "A node of another cluster has a seed in this one",
     fix: "remove the address from `--join` of that node. This cluster is not affected",
+};
+
+pub(super) const SEEDS_LOST: FindingKind = FindingKind {
+    code: "seeds_lost",
+    check: "clusters",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "No seed is a running member, so new hosts cannot join",
+    fix: "set `--join` to a DNS name that always resolves to running nodes, also in the template for new hosts",
+};
+
+pub(super) const SYNCS_SLOW: FindingKind = FindingKind {
+    code: "syncs_slow",
+    check: "raft",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The disk of the Raft log is slow",
+    fix: "check the disk of `--data-dir` with `iostat -x`, or move that directory to a disk without other load. \
+          Faster nodes take the leadership and the vote meanwhile",
 };
 
 pub(super) const DIRECTORY_FULL: FindingKind = FindingKind {
@@ -380,6 +403,25 @@ pub(super) const NODE_DOWN: FindingKind = FindingKind {
     title: "Nodes are down",
     fix: "start hearthd there, or read its log and `/readyz`. Only if a node is lost for good, run `hearth \
           node remove ID --force`",
+};
+
+pub(super) const NETWORK_FAULT: FindingKind = FindingKind {
+    code: "network_fault",
+    check: "network",
+    is_error: true,
+    scope: FindingScope::Cluster,
+    title: "Other nodes cannot use a host",
+    fix: "check that host: its firewall for the ports of `--listen` (control) and `--data-listen` (data), its MTU \
+          (`ping -M do -s SIZE`), and its link. The node returns by itself",
+};
+
+pub(super) const LINK_FAILED: FindingKind = FindingKind {
+    code: "link_failed",
+    check: "network",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Links between running nodes fail",
+    fix: "check the firewalls of both hosts, and the route and the MTU between them",
 };
 
 pub(super) const DUPLICATE_NAME: FindingKind = FindingKind {

@@ -227,6 +227,8 @@ impl NodeObserver {
             not_ready_reason: cluster.not_ready_reason(),
             groups: cluster.groups(),
             foreign_members: cluster.foreign_members(),
+            lost_seeds: cluster.lost_seeds().to_vec(),
+            slow_sync: cluster.slow_sync_duration(),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
             failed_extents: stats.failed_extents,
             corrupt_blocks,
@@ -254,6 +256,7 @@ impl NodeObserver {
         ClusterFacts {
             members,
             groups,
+            network: self.cluster.network_problems(),
             replicas: self.cluster.replication_policy().cluster.replicas.max(1) as usize,
             finalized_version: self.cluster.policy().finalized_version,
             exhausted_node: self.cluster.exhausted_node(),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hearth_cluster::ForeignMembers;
+use hearth_cluster::{ForeignMembers, NetworkProblems};
 use hearth_proto::v1::{self, NodeState};
 use hearth_service_common::peers::is_serving;
 
@@ -35,6 +35,10 @@ pub(super) struct NodeFacts {
     pub(super) not_ready_reason: Option<String>,
     pub(super) groups: Vec<v1::GroupStatus>,
     pub(super) foreign_members: ForeignMembers,
+    /// The seeds, if none of them is a running member.
+    pub(super) lost_seeds: Vec<String>,
+    /// The longest recent sync of the Raft log, if its syncs are too slow for a role.
+    pub(super) slow_sync: Option<Duration>,
     /// Each drive that is out of service, with its path and the cause.
     pub(super) drive_faults: Vec<String>,
     pub(super) failed_extents: u64,
@@ -83,6 +87,7 @@ pub(super) struct ClusterFacts {
     /// The nodes that should be running.
     pub(super) members: Vec<v1::Node>,
     pub(super) groups: Vec<v1::GroupStatus>,
+    pub(super) network: NetworkProblems,
     pub(super) replicas: usize,
     pub(super) finalized_version: u32,
     /// The name of a node that has recently lacked file descriptors.
@@ -102,6 +107,11 @@ impl NodeFacts {
             (catalog::TWO_CLUSTERS, rival.as_ref().map(|member| format!("it has met {member}"))),
             (catalog::FOREIGN_SEED, seed.as_ref().map(|member| format!("its seed is {member}"))),
             (catalog::FOREIGN_CALLER, caller.as_ref().map(|member| format!("it is a seed of {member}"))),
+            (catalog::SEEDS_LOST, list(self.lost_seeds.clone())),
+            (
+                catalog::SYNCS_SLOW,
+                self.slow_sync.map(|sync| format!("syncs take up to {} ms", sync.as_millis())),
+            ),
             (catalog::DIRECTORY_FULL, self.full_directory()),
             (catalog::DRIVE_FAILED, list(self.drive_faults.clone())),
             (catalog::EXTENTS_FAILED, count(self.failed_extents, "failed extents")),
@@ -202,6 +212,8 @@ impl ClusterFacts {
         let down_nodes = self.members.iter().filter(|node| node.state() == NodeState::Down);
         collect([
             (catalog::NODE_DOWN, list(down_nodes.map(describe_node))),
+            (catalog::NETWORK_FAULT, list(self.network.hosts.clone())),
+            (catalog::LINK_FAILED, list(self.network.links.clone())),
             (catalog::DUPLICATE_NAME, self.duplicate_names()),
             (catalog::DESCRIPTORS_EXHAUSTED, self.exhausted_node.clone()),
             (catalog::FEW_VOTERS, self.few_voters()),

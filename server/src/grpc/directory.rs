@@ -119,7 +119,7 @@ impl Directory for DirectoryService {
 
     async fn list_nodes(
         &self,
-        _: Request<v1::ListNodesRequest>,
+        request: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
@@ -128,6 +128,8 @@ impl Directory for DirectoryService {
             applied_index: self.cluster.control_index(),
             is_suspended: self.cluster.suspension().is_some(),
             is_detached: self.is_detached(),
+            is_metadata_stopped: self.cluster.failure().is_some(),
+            recognizes_seed: self.cluster.recognizes_seed(&request.get_ref().seeds),
             node_id: self.member.node_id.0,
         }))
     }

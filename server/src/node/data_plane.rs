@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use hearth_cluster::NodeAddresses;
 use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile, VerbsError};
 use hearth_store::NumaNode;
 use tokio::net::{TcpListener, UnixListener};
@@ -73,17 +74,17 @@ impl DataPlane {
     }
 
     /// Creates a Unix socket in `dir`, and starts to serve blocks through shared memory to clients on this host until
-    /// `stop` is cancelled. The returned future ends with the service. The socket is named after `data_address`, the
+    /// `stop` is cancelled. The returned future ends with the service. The socket is named after the
     /// advertised address of the block service, so that clients can find it.
     pub(crate) fn serve_shm(
         &self,
         dir: &Path,
-        data_address: &str,
+        addresses: &NodeAddresses,
         blocks: Arc<StoreService>,
         stop: CancellationToken,
     ) -> io::Result<impl Future<Output = Result<(), JoinError>> + use<>> {
         let runtime = self.threads.handle();
-        let (file, listener) = SocketFile::bind(dir, data_address)?;
+        let (file, listener) = SocketFile::bind(dir, &addresses.data, &addresses.control)?;
         let _runtime = runtime.enter();
         let listener = UnixListener::from_std(listener)?;
         Ok(runtime.spawn(async move {

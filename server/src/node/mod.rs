@@ -177,9 +177,9 @@ pub struct Node {
     observer: Arc<NodeObserver>,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
-    /// Folder of the socket for clients on this host. The socket is named after `data_address`.
+    /// Folder of the socket for clients on this host. The socket is named after the data address.
     socket_dir: Option<PathBuf>,
-    data_address: String,
+    addresses: NodeAddresses,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), NodeError>>,
     data_dir: DataDir,
@@ -254,7 +254,7 @@ impl Node {
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
             socket_dir: config.socket_dir,
-            data_address: addresses.data,
+            addresses: addresses.clone(),
             stop,
             tasks,
             data_dir,

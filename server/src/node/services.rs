@@ -28,6 +28,7 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, CallTurns, is_node_call, log_commands, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
+use crate::peers::DataPortProbe;
 use crate::pool::drain::{HandoffCheck, ProgressTracker};
 use crate::pool::{PoolHints, PoolService};
 use crate::restart::restart_after_panics;
@@ -136,7 +137,8 @@ impl Node {
         });
     }
 
-    /// Starts the periodic work: the samples for metrics and findings, purges, and the check of file descriptors.
+    /// Starts the periodic work: the samples for metrics and findings, purges, the check of file descriptors, and the probes
+    /// of other nodes.
     fn spawn_background_tasks(&mut self) {
         let health = Arc::clone(&self.frontend.health);
         let observer = Arc::clone(&self.observer);
@@ -151,6 +153,11 @@ impl Node {
         self.spawn_until_stopped(async move {
             let descriptors = restart_after_panics("check of descriptors", || watch_descriptors(&cluster));
             futures::future::join(purger.run(), descriptors).await;
+        });
+
+        let probe = DataPortProbe(self.cluster.clone());
+        self.spawn_until_stopped(async move {
+            restart_after_panics("probes of data ports", || probe.0.probe_data_ports(&probe)).await;
         });
     }
 
@@ -187,7 +194,7 @@ impl Node {
 
         if let Some(dir) = &self.socket_dir {
             let service = self.store_service(TransportKind::Shm, member, &durable_budget);
-            match self.data_plane.serve_shm(dir, &self.data_address, service, self.stop.clone()) {
+            match self.data_plane.serve_shm(dir, &self.addresses, service, self.stop.clone()) {
                 Ok(served) => {
                     self.tasks.spawn(join_block_service(served));
                 }

@@ -176,10 +176,15 @@ impl Host for ClusterHost {
             }
         }
 
-        let Some(connection) = peer.connect(&self.cluster, deadline.into_std()).await else {
-            return Err(BlockStatus::Disconnected);
-        };
-        put(&connection, item, deadline).await
+        let bytes = item.payload.len() as u64;
+        let connection =
+            peer.lease(&self.cluster, bytes, deadline.into_std()).await.ok_or(BlockStatus::Disconnected)?;
+        let started_at = Instant::now();
+        let result = put(&connection, item, deadline).await;
+        if matches!(result, Err(BlockStatus::DeadlineExceeded)) {
+            peer.close_stalled(started_at.into_std());
+        }
+        result
     }
 
     /// Sends new eviction ranks of blocks to the node `target`, and returns the positions in `updates` of the blocks that

@@ -177,10 +177,27 @@ impl Network {
         self.nft(at, &["add", "rule", "inet", TABLE, "arriving", "ip", "saddr", &source, "drop"])
     }
 
+    /// Runs a program in the namespace of a node. `arguments` are separated by spaces.
+    ///
+    /// # Errors
+    /// The program fails.
+    pub fn run_on(&self, node: usize, program: &str, arguments: &str) -> anyhow::Result<()> {
+        self.output_on(node, program, arguments).map(drop)
+    }
+
+    /// Like [`Self::run_on`], and returns the standard output.
+    ///
+    /// # Errors
+    /// The program fails.
+    pub fn output_on(&self, node: usize, program: &str, arguments: &str) -> anyhow::Result<String> {
+        let mut netns_exec = vec!["netns", "exec", &self.nodes[node].namespace, program];
+        netns_exec.extend(arguments.split(' '));
+        command_output("ip", &netns_exec)
+    }
+
     /// Runs `nft` in the namespace of a node.
     fn nft(&self, node: usize, arguments: &[&str]) -> anyhow::Result<()> {
-        let netns_exec = ["netns", "exec", &self.nodes[node].namespace, "nft"];
-        run_command("ip", &[&netns_exec[..], arguments].concat())
+        self.run_on(node, "nft", &arguments.join(" "))
     }
 }
 
@@ -214,9 +231,14 @@ fn subnet_address(network_id: u32, host: u8) -> Ipv4Addr {
 
 /// Runs a program to its end. If it fails, the error contains what it has printed to stderr.
 fn run_command(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    command_output(program, arguments).map(drop)
+}
+
+/// Like [`run_command`], and returns the standard output.
+fn command_output(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output =
         Command::new(program).args(arguments).output().with_context(|| format!("cannot run {program}"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{program} {}: {}", arguments.join(" "), stderr.trim());
-    Ok(())
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -442,12 +442,15 @@ fn clock_file(folder: &Path) -> PathBuf {
     folder.join("clock")
 }
 
-/// Returns the path of the hearthd binary of this build.
+/// Returns the path of the hearthd binary of this build, or of another one in `HEARTH_TEST_HEARTHD`.
 ///
 /// # Errors
 /// The binary was not built.
 pub fn hearthd_binary() -> anyhow::Result<PathBuf> {
-    program_path("hearthd")
+    match std::env::var_os("HEARTH_TEST_HEARTHD") {
+        Some(path) => Ok(path.into()),
+        None => program_path("hearthd"),
+    }
 }
 
 /// Returns a command that runs `hearth` of this build with the node at `address`.

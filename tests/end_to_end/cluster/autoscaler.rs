@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use hearth_client::{Client, ClientConfig};
 use hearth_harness::blocks::{chain, put_all};
-use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
-use hearth_proto::{AckLevel, v1};
+use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, client_config};
+use hearth_proto::{AckLevel, NodeId, v1};
 
 use crate::support::{hearth, hearth_ok, start_nodes_with, wait_until, wait_visible};
 
@@ -113,4 +114,53 @@ async fn a_voter_that_has_lost_its_log_file_joins_as_a_new_node() {
     cluster.launch_all().await.expect("the node joins again");
     assert_ne!(cluster.node_id(2).await.expect("the node answers"), old_id, "INV-MEMBER");
     assert!(cluster.nodes[2].read_log().contains("a log file is missing or cut"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a long history, which `make test-faults` runs"]
+async fn the_five_oldest_of_eight_hosts_may_stop_together() {
+    let mut cluster = start_nodes_with(8, NodeOptions::minimal(&[])).await;
+    wait_settled(&cluster, 1).await;
+    let mut oldest: Vec<_> = cluster.nodes.drain(..5).collect();
+    for stopped in futures::future::join_all(oldest.iter_mut().map(|node| node.stop(TIMEOUT))).await {
+        assert!(stopped.expect("the node stops on time").success());
+    }
+
+    let prompt = chain(2, 2);
+    cluster.put_on(0, &prompt, 64, AckLevel::Host).await.expect("stored");
+    wait_visible(&cluster.client(2).await.expect("the cluster answers"), &prompt).await;
+    let address = cluster.nodes[1].control_address();
+    wait_until("a command is committed", async || {
+        hearth(&address, &["namespace", "put", "later"]).code == Some(0)
+    })
+    .await;
+    // All of them have joined through the first host.
+    wait_until("the lost seed is reported", async || {
+        hearth(&address, &["doctor", "--only=cluster"]).unwrapped().contains("No seed is a running member")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_without_a_living_seed_uses_the_node_on_its_host_if_that_is_in_the_same_cluster() {
+    let options = NodeOptions::minimal(&["--socket-dir={data}"]);
+    let mut cluster = start_nodes_with(3, options.clone()).await;
+    let stranger = start_nodes_with(1, options).await;
+    cluster.nodes[1].kill().expect("the node runs");
+    let config_on = |host: &TestCluster, index: usize| ClientConfig {
+        socket_dir: Some(host.nodes[index].data_dir()),
+        ..client_config([cluster.nodes[1].control_address()])
+    };
+
+    let engine = Client::connect(config_on(&cluster, 2)).await.expect("the local node replaces the seed");
+    let nodes = put_all(&engine, &chain(1, 4), 64, AckLevel::Host).await.expect("stored");
+    assert_eq!(nodes, [NodeId(3)].into());
+    wait_visible(&engine, &chain(1, 4)).await;
+
+    let refusal = Client::connect(config_on(&stranger, 0)).await.err().expect("INV-MEMBER");
+    assert!(refusal.to_string().contains("connection refused"), "{refusal}");
+    let other_id =
+        stranger.client(0).await.expect("it runs").admin().nodes().await.expect("it runs").cluster_id;
+    let cluster_id = Some(other_id[..].try_into().expect("16 bytes"));
+    assert!(Client::connect(ClientConfig { cluster: cluster_id, ..config_on(&cluster, 2) }).await.is_err());
 }

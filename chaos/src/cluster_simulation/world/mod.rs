@@ -21,7 +21,7 @@ use tokio::runtime;
 use turmoil::Sim;
 
 use self::machine::Machine;
-use self::network::connect;
+use self::network::{CallFault, connect};
 use self::rng::Rng;
 use self::trace::Trace;
 
@@ -37,6 +37,8 @@ pub(crate) struct World {
     trace: Mutex<Trace>,
     /// The machine of each runtime. Every boot has its own runtime.
     runtimes: Mutex<HashMap<runtime::Id, usize>>,
+    /// The fault of each machine that has one.
+    call_faults: Mutex<HashMap<usize, CallFault>>,
     now_ms: AtomicU64,
     /// Whether the faults have ended and the cluster is recovering.
     healing: AtomicBool,
@@ -66,6 +68,7 @@ impl World {
             rng: Mutex::new(rng),
             trace: Mutex::new(trace),
             runtimes: Mutex::default(),
+            call_faults: Mutex::default(),
             now_ms: AtomicU64::new(0),
             healing: AtomicBool::new(false),
             applied: Mutex::default(),
@@ -92,6 +95,19 @@ impl World {
         sim.step().map_err(|error| format!("PANIC: {error}"))?;
         self.now_ms.store(sim.elapsed().as_millis() as u64, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Starts a fault of a machine's calls, or ends it.
+    pub(crate) fn set_call_fault(&self, machine: usize, fault: Option<CallFault>) {
+        self.record_event(&format!("the calls of {} have the fault {fault:?}", self.machines[machine].name));
+        match fault {
+            Some(fault) => self.call_faults.lock().insert(machine, fault),
+            None => self.call_faults.lock().remove(&machine),
+        };
+    }
+
+    pub(crate) fn call_fault(&self, machine: usize) -> Option<CallFault> {
+        self.call_faults.lock().get(&machine).copied()
     }
 
     /// Whether every machine runs a node that is ready.

@@ -2,10 +2,11 @@
 
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::Stream;
+use hearth_client::ClientConfig;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -22,6 +23,32 @@ pub(crate) const CURRENT_PORT: u16 = 0;
 /// Timeout of connecting. The simulated network does not retransmit lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Largest message that passes a link with a small MTU, in bytes.
+const SMALL_MTU_BYTES: usize = 1_400;
+
+/// A fault of a machine that affects only some of its calls with other machines. Clients are not affected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CallFault {
+    /// The connections that other machines have opened, or try to open, lose all messages.
+    NoIncoming,
+    /// The same for the connections of the machine itself.
+    NoOutgoing,
+    /// Other machines cannot open further connections.
+    NoNewConnections,
+    /// A connection stalls at its first large message.
+    LargeMessagesLost,
+}
+
+impl CallFault {
+    pub(crate) const ALL: [Self; 4] =
+        [Self::NoIncoming, Self::NoOutgoing, Self::NoNewConnections, Self::LargeMessagesLost];
+}
+
+/// Returns the configuration of a simulated client, which does not look for nodes on the real host.
+pub(crate) fn client_config(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClientConfig {
+    ClientConfig { socket_dir: None, ..ClientConfig::new(seeds) }
+}
+
 /// Returns a channel over the simulated network that connects on first use. If `endpoint` has no port or [`CURRENT_PORT`],
 /// each connection goes to the port on which the node listens at that time.
 pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
@@ -30,15 +57,96 @@ pub(crate) fn connect(endpoint: &Endpoint) -> Channel {
 
 /// Opens a simulated TCP connection to `uri` within [`CONNECT_TIMEOUT`]. A missing port or [`CURRENT_PORT`] stands for the
 /// port on which the node listens now.
-async fn open_connection(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
+async fn open_connection(uri: Uri) -> io::Result<TokioIo<OpenedStream>> {
     let host = uri.host().ok_or(io::ErrorKind::InvalidInput)?;
     let port = match uri.port_u16() {
         None | Some(CURRENT_PORT) => current_port(host).ok_or(io::ErrorKind::InvalidInput)?,
         Some(port) => port,
     };
-    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect((host, port))).await {
-        Ok(connected) => connected.map(TokioIo::new),
+    let caller = world().current_machine().map(|machine| machine.index);
+    let target = world().machines.iter().position(|machine| machine.name == host);
+    let link = Link(caller.zip(target));
+    let connect = async {
+        if link.drops(0) || link.faults().1 == Some(CallFault::NoNewConnections) {
+            std::future::pending::<()>().await;
+        }
+        TcpStream::connect((host, port)).await
+    };
+    match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
+        Ok(connected) => Ok(TokioIo::new(OpenedStream { stream: connected?, link, is_stalled: false })),
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
+    }
+}
+
+/// The calling machine and the called one; `None` for the connection of a client.
+#[derive(Clone, Copy, Debug)]
+struct Link(Option<(usize, usize)>);
+
+impl Link {
+    /// The faults of the caller and of the target.
+    fn faults(self) -> (Option<CallFault>, Option<CallFault>) {
+        match self.0 {
+            Some((caller, target)) if caller != target => {
+                (world().call_fault(caller), world().call_fault(target))
+            }
+            _ => (None, None),
+        }
+    }
+
+    /// Whether a message of this size is lost now.
+    fn drops(self, size_bytes: usize) -> bool {
+        let (of_caller, of_target) = self.faults();
+        let has_small_mtu = [of_caller, of_target].contains(&Some(CallFault::LargeMessagesLost));
+        of_caller == Some(CallFault::NoOutgoing)
+            || of_target == Some(CallFault::NoIncoming)
+            || (has_small_mtu && size_bytes > SMALL_MTU_BYTES)
+    }
+}
+
+/// The caller's end of a connection, which applies the faults of its link. After a lost message it delivers nothing more,
+/// until a keep-alive closes it.
+#[derive(Debug)]
+struct OpenedStream {
+    stream: TcpStream,
+    link: Link,
+    is_stalled: bool,
+}
+
+impl AsyncRead for OpenedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.is_stalled {
+            return Poll::Pending;
+        }
+        let filled_before = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.stream).poll_read(cx, buffer));
+        if self.link.drops(buffer.filled().len() - filled_before) {
+            self.is_stalled = true;
+            buffer.set_filled(filled_before);
+            return Poll::Pending;
+        }
+        Poll::Ready(result)
+    }
+}
+
+impl AsyncWrite for OpenedStream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.is_stalled |= self.link.drops(bytes.len());
+        if self.is_stalled {
+            return Poll::Ready(Ok(bytes.len()));
+        }
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

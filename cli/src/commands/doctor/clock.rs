@@ -60,7 +60,7 @@ pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i
     let channel = hearth_tls::connect_grpc(&endpoint, tls).await.ok()?;
 
     let sent = SystemTime::now();
-    let response = DirectoryClient::new(channel).list_nodes(ListNodesRequest {}).await.ok()?;
+    let response = DirectoryClient::new(channel).list_nodes(ListNodesRequest::default()).await.ok()?;
     let received = SystemTime::now();
 
     let header = response.metadata().get("date")?.to_str().ok()?;

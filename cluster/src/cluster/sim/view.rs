@@ -134,6 +134,11 @@ impl Cluster {
         replicas
     }
 
+    /// The directory node that this node follows while it is a storage node.
+    pub fn followed_node(&self) -> Option<NodeId> {
+        self.0.roles.storage_node().followed()
+    }
+
     /// The incarnation of every node in this member's copy of the control state.
     pub fn incarnations(&self) -> Vec<(NodeId, u64)> {
         let control = self.0.node.control.read();

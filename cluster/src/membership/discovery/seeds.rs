@@ -96,7 +96,7 @@ fn is_ipv6(address: &str) -> bool {
 }
 
 /// Returns the addresses of a seed, as `ip:port`.
-async fn resolve(seed: &String) -> Result<Vec<String>, String> {
+pub(crate) async fn resolve(seed: &String) -> Result<Vec<String>, String> {
     #[cfg(feature = "sim")]
     if crate::environment::sim_hooks::is_installed() {
         return Ok(vec![seed.clone()]);

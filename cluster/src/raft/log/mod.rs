@@ -5,6 +5,7 @@ mod column_families;
 mod damage_tests;
 mod database;
 mod log_store;
+mod sync_times;
 mod sync_witness;
 mod wal_check;
 mod wal_sync;

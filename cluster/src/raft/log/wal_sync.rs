@@ -4,12 +4,15 @@
 use std::io;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
+use parking_lot::Mutex;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{mpsc, oneshot};
 
 use super::database::Database;
+use super::sync_times::SyncTimes;
 use crate::raft::types::TypeConfig;
 
 /// Writes that may wait for the sync that they share.
@@ -32,6 +35,7 @@ struct SyncThread {
     /// `None` only during the drop.
     waiters: Option<mpsc::Sender<SyncWaiter>>,
     thread: Option<JoinHandle<()>>,
+    times: Arc<Mutex<SyncTimes>>,
 }
 
 impl WalSync {
@@ -41,15 +45,22 @@ impl WalSync {
     /// The operating system's error if it cannot start a thread.
     pub(crate) fn start(database: Arc<Database>) -> io::Result<Self> {
         let (waiters, queue) = mpsc::channel(SYNC_QUEUE_MAX);
+        let times = Arc::<Mutex<SyncTimes>>::default();
         #[cfg(feature = "sim")]
         if let Some(disk) = database.simulated().cloned() {
             tokio::spawn(run_simulated(disk, queue));
-            return Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: None })));
+            return Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: None, times })));
         }
 
         let builder = std::thread::Builder::new().name("hearth-raft-sync".into());
-        let thread = builder.spawn(move || run(&database, queue))?;
-        Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: Some(thread) })))
+        let thread_times = times.clone();
+        let thread = builder.spawn(move || run(&database, queue, &thread_times))?;
+        Ok(Self(Arc::new(SyncThread { waiters: Some(waiters), thread: Some(thread), times })))
+    }
+
+    /// Returns the duration of the longest recent sync, if syncs keep taking longer than `limit`.
+    pub(crate) fn slow_duration(&self, limit: Duration) -> Option<Duration> {
+        self.0.times.lock().slow_duration(limit, Instant::now())
     }
 
     /// Requests a sync, and returns without waiting for it. The sync thread completes `flushed` once everything that was
@@ -89,7 +100,7 @@ impl Drop for SyncThread {
 
 /// The loop of the sync thread: takes all waiters from the queue, syncs the write-ahead log once, and reports the result
 /// to each of them. After a failed sync, every later waiter receives that error. Ends when the queue is closed.
-fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
+fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>, times: &Mutex<SyncTimes>) {
     let mut batch = Vec::new();
     let mut failure: Option<String> = None;
     while let Some(first) = queue.blocking_recv() {
@@ -99,6 +110,7 @@ fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
             batch.push(waiter);
         }
 
+        times.lock().start(Instant::now());
         // A failed sync may have dropped the dirty pages, so a later success proves nothing (INV-EIO).
         if failure.is_none()
             && let Err(error) = database.sync_log()
@@ -106,6 +118,7 @@ fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
             tracing::error!(%error, "the metadata log cannot be synced; this node stops writing it");
             failure = Some(error.to_string());
         }
+        times.lock().end(Instant::now());
 
         for waiter in batch.drain(..) {
             match &failure {

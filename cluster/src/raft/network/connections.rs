@@ -346,6 +346,19 @@ impl Peers {
         self.0.channels.lock().retain(|node, _| is_kept(*node));
     }
 
+    /// Returns the shared connection to a node, if any call has used one.
+    pub(crate) fn existing_channel(&self, node: NodeId) -> Option<Channel> {
+        Some(self.0.channels.lock().get(&node)?.channel.clone())
+    }
+
+    /// Opens a connection to a node that no other call uses. Returns `None` if that fails.
+    pub(crate) async fn connect_anew(&self, node: NodeId) -> Option<Channel> {
+        let endpoint = endpoint_with_timeout(&self.known_address(node)?, self.0.answer_timeout).ok()?;
+        // The caller limits the time, so that it can distinguish a timeout from a refusal.
+        let endpoint = endpoint.connect_timeout(self.0.answer_timeout);
+        hearth_tls::connect_grpc(&endpoint, self.0.tls.as_ref()).await.ok()
+    }
+
     /// Returns the shared connection to a node, and creates it if there is none or the node's address has changed. A new
     /// connection is established at its first call. `fallback` is the address to use if this node knows none.
     pub(crate) fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {

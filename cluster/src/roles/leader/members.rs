@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, REPLACE_DOWN_AFTER_MS};
 use hearth_proto::v1::command::Body;
-use hearth_proto::{GroupId, NodeId, v1};
+use hearth_proto::{GroupId, NodeId, planted_bug, v1};
 
 use super::propose_to_group;
 use super::voters::{MembershipStep, MembershipView, VoterCandidate};
 use crate::config::Tuning;
 use crate::membership::DownNodes;
-use crate::node::{ControlState, LocalGroups, NodeParts, removal_risk};
+use crate::node::{ControlState, LeaderChange, LinkDiagnosis, Links, LocalGroups, NodeParts, removal_risk};
 use crate::raft::{Group, GroupError};
-use crate::state::{PENDING_NODES_MAX, is_pending, is_retired};
+use crate::state::{PENDING_NODES_MAX, is_pending, is_retired, is_serving};
 
 /// How long a node may take to register after it was admitted. Until then it is listed as down, so it gets the time that
 /// a directory node which is down has to return.
@@ -27,6 +27,7 @@ pub(super) struct MemberChanges {
     tuning: Tuning,
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
+    links: Arc<Links>,
     down_nodes: DownNodes,
 }
 
@@ -36,6 +37,7 @@ impl MemberChanges {
             tuning: parts.tuning.clone(),
             control: parts.control.clone(),
             groups: parts.groups.clone(),
+            links: parts.links.clone(),
             down_nodes: DownNodes::default(),
         }
     }
@@ -94,16 +96,28 @@ impl MemberChanges {
     /// Takes one step that brings the members of a group closer to the intended ones, such as adding a learner or
     /// changing a voter. A step that fails or times out is only logged, because the next tick chooses a step again.
     pub(super) async fn advance(&self, group: &Group) {
-        let GroupCandidates { candidates, wanted_members } = self.candidates(group.id());
+        let own_id = self.control.node_id();
+        let diagnosis = self.links.diagnosis();
+        let change = diagnosis.leader_change(own_id);
+        planted_bug!(UnusableLeaderKept => let change = LeaderChange::default());
+        let LeaderChange { successors, favored } = change;
+        let GroupCandidates { candidates, wanted_members } = self.candidates(group.id(), &diagnosis);
         let members = group.membership();
         let view = MembershipView {
-            leader: self.control.node_id(),
+            leader: own_id,
             candidates: &candidates,
             members: &members,
             wanted_members,
+            better_leaders: &successors,
             is_caught_up: |node| group.is_caught_up(node),
         };
         let Some(step) = view.next_step() else { return };
+        if let MembershipStep::TransferLeadership(successor) = step
+            && successors.contains(&successor)
+        {
+            tracing::warn!(group = %group.id(), %successor, "other nodes cannot use this leader; run `hearth doctor`");
+            self.links.record_favored(&favored);
+        }
 
         match tokio::time::timeout(MEMBER_CHANGE_LIMIT, take_step(group, &step)).await {
             Ok(Ok(())) => tracing::info!(group = %group.id(), ?step, "members changed"),
@@ -112,11 +126,26 @@ impl MemberChanges {
                 tracing::debug!(group = %group.id(), ?step, "a change of members has not ended in time");
             }
         }
+        // A second transfer during the first one would start two candidates.
+        if let MembershipStep::TransferLeadership(_) = step {
+            let tick = Duration::from_millis(self.tuning.leader_tick_ms);
+            tokio::time::timeout(tick, group.leader_changed(Some(own_id))).await.ok();
+        }
+    }
+
+    /// Whether a directory node has announced its end and is still listed as up.
+    pub(super) fn has_stopping_member(&self) -> bool {
+        let control = self.control.read();
+        let members = control.members();
+        members
+            .all()
+            .filter_map(|member| control.node(member))
+            .any(|node| node.is_stopping && is_serving(node))
     }
 
     /// Returns all nodes of the cluster with the properties that decide whether they should be members and voters of
     /// `group`, and the number of members that the group should have.
-    fn candidates(&self, group: GroupId) -> GroupCandidates {
+    fn candidates(&self, group: GroupId, diagnosis: &LinkDiagnosis) -> GroupCandidates {
         let now = Instant::now();
         // A node that was declared down by mistake registers again well within this time, and keeps its vote.
         let absent_after = Duration::from_millis(self.tuning.node_down_after_ms);
@@ -146,6 +175,9 @@ impl MemberChanges {
                 storage_only: node.storage_only || !may_be_member,
                 votes_elsewhere: directory_voters.contains(&id),
                 absent: node.is_stopping || down_for > absent_after,
+                // Only a transfer replaces an unusable leader, because an election could choose a worse one.
+                unusable: serving && id != self.control.node_id() && diagnosis.is_unusable(id),
+                doubtful_link_count: diagnosis.doubtful_link_count(id),
                 lost: down_for > lost_after,
             });
         }

@@ -1,6 +1,7 @@
 //! The work of a directory node while it leads a group.
 //!
-//! - [`LeaderDuties`]: declares silent nodes down, purges the replicas of dead nodes, and expires entries
+//! - [`LeaderDuties`]: runs the periodic work, purges the replicas of dead nodes, and expires entries
+//! - `silent_nodes`: declares nodes down
 //! - `members`: chooses the members and voters of each group
 //! - [`PeerProposals`]: checks and commits the commands of other nodes
 
@@ -8,22 +9,24 @@ mod dead_nodes;
 pub(crate) mod expiry;
 mod members;
 mod peer_proposals;
+mod silent_nodes;
 mod voters;
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
 use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+use hearth_proto::{GroupId, v1};
 
 #[cfg(test)]
 pub(crate) use self::dead_nodes::OFFLINE_REPLICAS_MS;
 pub(crate) use self::dead_nodes::{DeadNode, dead_nodes};
 use self::members::MemberChanges;
 pub(crate) use self::peer_proposals::PeerProposals;
+use self::silent_nodes::SilentNodes;
 use crate::config::Tuning;
 use crate::error::MemberError;
 use crate::membership::FailureDetector;
@@ -31,13 +34,16 @@ use crate::node::{ControlState, LocalGroups, NodeParts, restart_on_change};
 use crate::raft::{Group, ProposalResult};
 use crate::state::{State, command};
 
+/// Interval of the changes of members while a member is stopping. It waits for up to a dozen changes, within five seconds.
+const HANDOVER_TICK: Duration = Duration::from_millis(50);
+
 /// The periodic work for the groups of this node. It rests while no group runs.
 #[derive(Debug)]
 pub(crate) struct LeaderDuties {
     tuning: Tuning,
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
-    failure_detector: Arc<FailureDetector>,
+    silent_nodes: SilentNodes,
     member_changes: MemberChanges,
 }
 
@@ -47,7 +53,7 @@ impl LeaderDuties {
             tuning: parts.tuning.clone(),
             control: parts.control.clone(),
             groups: parts.groups.clone(),
-            failure_detector,
+            silent_nodes: SilentNodes::new(parts, failure_detector),
             member_changes: MemberChanges::new(parts),
         }
     }
@@ -82,22 +88,8 @@ impl LeaderDuties {
             join_all(groups.iter().map(|group| group.snapshot_if_due())).await;
             self.groups.check_directory_memory();
 
-            let term = control_group.leading_term();
-            self.failure_detector.tick(term, Instant::now());
-            if term.is_some() {
-                self.declare_silent_nodes_down(&control_group).await;
-            }
+            self.silent_nodes.check(&control_group).await;
         }
-    }
-
-    /// Proposes to declare each node down whose heartbeats are missing, and waits for the results.
-    async fn declare_silent_nodes_down(&self, control_group: &Group) {
-        let silent_nodes = self.find_silent_nodes();
-        // The proposals run in parallel, because many nodes may fail together, such as those of a rack.
-        let declarations = silent_nodes
-            .into_iter()
-            .map(|(node, incarnation)| declare_down(control_group, node, incarnation));
-        join_all(declarations).await;
     }
 
     /// At each tick, maintains the groups that this node leads. The control leader also removes lost nodes.
@@ -113,6 +105,9 @@ impl LeaderDuties {
             // The groups are maintained in parallel, so that a group that cannot change its members now does not delay
             // the others.
             join_all(self.groups.all().iter().map(|group| self.maintain(group))).await;
+            if self.member_changes.has_stopping_member() {
+                ticks.reset_after(HANDOVER_TICK);
+            }
         }
     }
 
@@ -139,24 +134,6 @@ impl LeaderDuties {
         let mut ticks = tokio::time::interval(Duration::from_millis(self.tuning.leader_tick_ms));
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         ticks
-    }
-
-    /// Returns the nodes that are listed as up although their heartbeats have been missing for longer than the timeout.
-    /// The timeout of a newly registered incarnation begins when this function first sees it.
-    fn find_silent_nodes(&self) -> Vec<(NodeId, Incarnation)> {
-        let timeout = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
-        let now = Instant::now();
-        let control = self.control.read();
-        let mut silent = Vec::new();
-        for record in control.nodes() {
-            let node = NodeId(record.node_id);
-            let Some(incarnation) = control.serving_incarnation(node) else { continue };
-            self.failure_detector.observe(node, incarnation, now);
-            if self.failure_detector.time_since_heartbeat(node, incarnation, now) > timeout {
-                silent.push((node, incarnation));
-            }
-        }
-        silent
     }
 
     /// Proposes to remove from a directory group the replicas of nodes that were removed or have been down for too long.
@@ -189,15 +166,6 @@ fn check_health(group: &Group) -> Result<(), MemberError> {
         return Err(MemberError::Damaged { detail });
     }
     Ok(())
-}
-
-/// Proposes to list an incarnation of a node as down, which makes its replicas invalid.
-async fn declare_down(control_group: &Group, node: NodeId, incarnation: Incarnation) {
-    let down = v1::NodeDown { node_id: node.0, incarnation: incarnation.0 };
-    let is_applied = propose_to_group(control_group, Body::NodeDown(down)).await;
-    if is_applied {
-        tracing::warn!(%node, %incarnation, "declared down: its heartbeats are missing");
-    }
 }
 
 /// Proposes the command of a leader duty, and returns whether it was applied. If it was not, the node that leads at the

@@ -1,7 +1,7 @@
 //! Choice of members and voters: a pure function that returns the next step towards those that a group should have.
 //!
 //! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is
-//! stopping or down passes its vote to a learner that is ready, and stays a learner in case it returns. A node that is
+//! stopping, down or unusable passes its vote to a learner that is ready, and stays a learner in case it returns. A node that is
 //! draining, or down for long, remains a member only until another node can replace it. No step is taken after which a
 //! majority of the voters would not be up. Equal inputs give equal steps.
 
@@ -27,6 +27,10 @@ pub(super) struct VoterCandidate {
     pub(super) storage_only: bool,
     /// Whether the node is stopping, or has been down for some seconds.
     pub(super) absent: bool,
+    /// Whether the node is up, but other nodes cannot use it (INV-GRAY).
+    pub(super) unusable: bool,
+    /// Number of nodes with which the node's latest probe has failed.
+    pub(super) doubtful_link_count: usize,
     /// Whether the node has been down for so long that another node should be a member in its place.
     pub(super) lost: bool,
     /// Whether the node votes in a directory group. Set only for the control group, whose members those groups follow.
@@ -36,7 +40,7 @@ pub(super) struct VoterCandidate {
 impl VoterCandidate {
     /// Whether the node can take a vote: it is up and stays up, is not draining, and may be a member of the group.
     fn is_fit(&self) -> bool {
-        self.serving && !self.absent && !self.draining && !self.is_excluded()
+        self.serving && !self.absent && !self.unusable && !self.draining && !self.is_excluded()
     }
 
     /// Whether the node must not be a member of the group, not even a learner.
@@ -56,6 +60,8 @@ impl VoterCandidate {
         } else if self.absent {
             planted_bug!(AbsentVoterKept => return None);
             Some(Disqualification::Absent)
+        } else if self.unusable {
+            Some(Disqualification::Unusable)
         } else if self.draining {
             Some(Disqualification::Draining)
         } else {
@@ -76,6 +82,7 @@ enum Disqualification {
     StorageOnly,
     Lost,
     Absent,
+    Unusable,
     Draining,
 }
 
@@ -111,6 +118,8 @@ pub(super) struct MembershipView<'a, F> {
     pub(super) members: &'a Members,
     /// Number of voters and learners that the group should have.
     pub(super) wanted_members: usize,
+    /// The nodes that should lead instead because of the leader's links, the best one first.
+    pub(super) better_leaders: &'a [NodeId],
     /// Whether a member's log is close to the leader's.
     pub(super) is_caught_up: F,
 }
@@ -131,16 +140,18 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             .or_else(|| self.remove_surplus_learner())
     }
 
-    /// If the leader itself should lose its vote, returns the step that hands leadership to a voter that is up and has
-    /// caught up. A transfer before the removal keeps the interruption short.
+    /// If the leader has failed links or should lose its vote, returns the step that hands leadership to a voter that is up
+    /// and has caught up. A transfer before the removal keeps the interruption short.
     fn transfer_leadership(&self) -> Option<MembershipStep> {
-        let leader = self.candidate(self.leader)?;
-        let should_leave = leader.disqualification().is_some();
-        if !should_leave {
-            return None;
+        let ready_voters: Vec<&VoterCandidate> =
+            self.voters().filter(|voter| voter.node != self.leader && self.is_ready_to_vote(voter)).collect();
+        let is_ready = |node: &&NodeId| ready_voters.iter().any(|voter| voter.node == **node);
+        if let Some(successor) = self.better_leaders.iter().find(is_ready) {
+            return Some(MembershipStep::TransferLeadership(*successor));
         }
-        let successor =
-            self.voters().find(|voter| voter.node != self.leader && self.is_ready_to_vote(voter))?;
+
+        self.candidate(self.leader)?.disqualification()?;
+        let successor = ready_voters.iter().min_by_key(|voter| voter.doubtful_link_count)?;
         Some(MembershipStep::TransferLeadership(successor.node))
     }
 
@@ -358,6 +369,7 @@ mod tests {
             candidates,
             members: &members,
             wanted_members: 5,
+            better_leaders: &[],
             is_caught_up: |_| true,
         }
         .next_step()
@@ -389,6 +401,7 @@ mod tests {
             candidates: &nodes,
             members: &members,
             wanted_members: 5,
+            better_leaders: &[],
             is_caught_up: |_| false,
         };
         assert_eq!(behind.next_step(), None);
@@ -420,6 +433,7 @@ mod tests {
             candidates: &nodes,
             members: &members,
             wanted_members: 5,
+            better_leaders: &[],
             is_caught_up: |_| true,
         };
         assert_eq!(view.next_step(), Some(MembershipStep::FinishChange));
@@ -506,6 +520,19 @@ mod tests {
         assert_eq!(step(&nodes, &[1, 2, 3], &[4]), Some(MembershipStep::TransferLeadership(NodeId(3))));
         // There is no other voter to transfer leadership to, so another node gets a vote first.
         assert_eq!(step(&nodes, &[1], &[2, 3, 4]), change(Some(3), Some(1)));
+    }
+
+    #[test]
+    fn an_unusable_node_gets_no_role_and_loses_its_vote() {
+        let mut nodes: Vec<_> = (1..=5).map(|node| up(node, "")).collect();
+        (nodes[1].unusable, nodes[3].unusable) = (true, true);
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), change(Some(5), Some(2)));
+        assert_eq!(step(&nodes[..4], &[1, 2, 3], &[4]), None);
+        nodes[0].absent = true;
+        let to_third = Some(MembershipStep::TransferLeadership(NodeId(3)));
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), to_third);
+        (nodes[1].unusable, nodes[1].doubtful_link_count) = (false, 1);
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), to_third, "one failed probe decides among equals");
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tonic::{Code, Streaming};
 use super::preferred_directory_node;
 use crate::config::{PROPOSE_RETRY_MS, Tuning};
 use crate::membership::Introductions;
-use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, RelayedLeader, SaveOutcome};
+use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, RelayedLeader, SaveOutcome};
 use crate::raft::{MemberContact, Peers};
 use crate::roles::staleness_from_wire;
 
@@ -35,6 +35,7 @@ pub(crate) struct Follower {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     leaders: Arc<Leaders>,
+    links: Arc<Links>,
     peers: Peers,
     introductions: Arc<Introductions>,
     /// The directory node to which queries go. `None` after none of them has answered.
@@ -69,6 +70,7 @@ impl Follower {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
             leaders: parts.leaders.clone(),
+            links: parts.links.clone(),
             peers: parts.peers.clone(),
             introductions,
             followed,
@@ -148,13 +150,13 @@ impl Follower {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 tracing::error!(%node, %error, "this node cannot follow its cluster; start a newer build");
             }
-            Err(error) => tracing::debug!(%node, %error, "this node no longer follows a directory node"),
+            Err(error) => tracing::debug!(%node, %error, "the stream of a directory node has ended"),
         }
     }
 
     /// The directory node to follow among those that are not in `tried`.
     fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<MemberContact> {
-        preferred_directory_node(&self.control, &self.leaders, &self.peers, tried)
+        preferred_directory_node(&self.control, &self.leaders, &self.links, &self.peers, tried)
     }
 
     /// Sets the directory node to which this node sends its queries; `None` marks this node as cut off. Queries in flight
@@ -180,6 +182,7 @@ impl Follower {
         let mut updates = self.open_stream(node, address).await?;
         let opened_at = Instant::now();
         let mut rebalance_at = opened_at + REBALANCE_INTERVAL;
+        let mut was_avoided = self.links.should_avoid(node);
         let mut state_parts = Vec::new();
         loop {
             let received = tokio::time::timeout(timeout, updates.message()).await?;
@@ -188,7 +191,9 @@ impl Follower {
             };
             let staleness = staleness_from_wire(update.staleness_ms).unwrap_or(Duration::MAX);
             self.apply_update(update, &mut state_parts)?;
-            self.attempts_without_message = 0;
+            if std::mem::take(&mut self.attempts_without_message) > 0 && staleness < timeout {
+                tracing::info!(%node, "this node follows a directory node");
+            }
             self.direct_queries_to(Some(node));
             self.save_control().await;
             if self.groups.has_whole_directory() {
@@ -204,14 +209,19 @@ impl Follower {
                 self.tried.retain(|tried| *tried == node);
             }
 
-            if Instant::now() >= rebalance_at {
+            // The stream has small messages on an old connection, so it survives faults that break lookups. A node that is
+            // followed only because the preferred one has failed stays until the next interval.
+            let is_avoided = self.links.should_avoid(node);
+            let should_leave = is_avoided && !was_avoided;
+            was_avoided = is_avoided;
+            if should_leave || Instant::now() >= rebalance_at {
                 let preferred = self.preferred_directory_node(&[]);
                 if preferred.is_some_and(|preferred| preferred.node != node) {
                     self.tried.clear();
                     self.is_rebalancing = true;
                     return Ok(());
                 }
-                rebalance_at += REBALANCE_INTERVAL;
+                rebalance_at = Instant::now() + REBALANCE_INTERVAL;
             }
         }
     }

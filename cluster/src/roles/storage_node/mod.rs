@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::NodeId;
+use hearth_proto::{NodeId, planted_bug};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -21,7 +21,7 @@ use self::hints::DirectoryHints;
 pub(crate) use self::hints::HintRequests;
 use self::lookup_pacer::LookupPacer;
 use crate::membership::Introductions;
-use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, Reads};
+use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, Reads};
 use crate::raft::{MemberContact, Peers};
 
 /// A storage node may have one lookup in flight for each processor, and at least this many. Further lookups wait on their
@@ -36,6 +36,7 @@ pub(crate) struct StorageNode {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     leaders: Arc<Leaders>,
+    links: Arc<Links>,
     reads: Arc<Reads>,
     peers: Peers,
     /// The directory node that this node follows, or tries next. `None` after none of them has answered.
@@ -55,6 +56,7 @@ impl StorageNode {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
             leaders: parts.leaders.clone(),
+            links: parts.links.clone(),
             reads: parts.reads.clone(),
             peers: parts.peers.clone(),
             followed,
@@ -72,17 +74,25 @@ impl StorageNode {
         self.followed.borrow().is_none()
     }
 
+    /// The directory node that this node follows, or tries next.
+    #[cfg(feature = "sim")]
+    pub(crate) fn followed(&self) -> Option<NodeId> {
+        *self.followed.borrow()
+    }
+
     /// Recent answers of the directory, for callers that must not wait.
     pub(crate) fn hints(&self) -> &DirectoryHints {
         &self.hints
     }
 }
 
-/// Returns the directory node that a storage node prefers among those that are not `skipped`. Nodes that are up come first.
-/// Rendezvous hashing spreads the storage nodes evenly, also those of a directory node that has failed.
+/// Returns the directory node that a storage node prefers among those that are not `skipped`. Nodes that are up and
+/// usable come first. Rendezvous hashing spreads the storage nodes evenly, also those of a directory node that has
+/// failed.
 fn preferred_directory_node(
     control: &ControlState,
     leaders: &Leaders,
+    links: &Links,
     peers: &Peers,
     skipped: &[NodeId],
 ) -> Option<MemberContact> {
@@ -91,11 +101,13 @@ fn preferred_directory_node(
     let own_id = control.node_id();
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
 
-    let control = control.read();
     let preferred = members.into_iter().max_by_key(|member| {
-        let is_up = control.serving_incarnation(NodeId(member.node_id)).is_some();
+        let node = NodeId(member.node_id);
+        let is_usable = !links.should_avoid(node);
+        planted_bug!(UnusableNodeFollowed => let is_usable = true);
+        let is_up = control.read().serving_incarnation(node).is_some();
         let rendezvous_hash = hasher.hash_one((own_id.0, member.node_id));
-        (is_up, rendezvous_hash)
+        (is_up, is_usable, rendezvous_hash)
     })?;
     Some(MemberContact { node: NodeId(preferred.node_id), address: preferred.control_address })
 }

@@ -174,7 +174,8 @@ impl StorageNode {
         deadline: Instant,
     ) -> Option<v1::QueryDirectoryResponse> {
         let followed = (*self.followed.borrow())?;
-        let second = preferred_directory_node(&self.control, &self.leaders, &self.peers, &[followed])?;
+        let second =
+            preferred_directory_node(&self.control, &self.leaders, &self.links, &self.peers, &[followed])?;
         let mut client = self.peers.cluster_client(second.node, &second.address).ok()?;
         let response = client.query_directory(self.request(namespace, query, deadline)).await.ok()?;
         let answer = response.into_inner();

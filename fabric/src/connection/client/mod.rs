@@ -3,6 +3,7 @@
 mod delivery;
 mod durable_window;
 mod memory;
+pub(crate) mod pool;
 mod put_job;
 mod state;
 mod tasks;

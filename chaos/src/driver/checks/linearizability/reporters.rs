@@ -119,7 +119,7 @@ pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> 
     let mut has_answer = false;
     for channel in &nodes.channels {
         let mut client = DirectoryClient::new(channel.clone());
-        let call = client.list_nodes(v1::ListNodesRequest {});
+        let call = client.list_nodes(v1::ListNodesRequest::default());
         let Ok(Ok(response)) = tokio::time::timeout(CALL_TIMEOUT, call).await else { continue };
         has_answer = true;
 

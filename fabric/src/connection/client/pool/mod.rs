@@ -1,54 +1,56 @@
 //! Pool of connections to one node: selects the connection for a call, and decides when to open or close one.
+//!
+//! Clients and nodes use the same pool. They open the connections themselves, and decide whether a call waits for that.
+
+mod shared;
 
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use hearth_fabric::{Connection, Locality, Proximity, RdmaRoute, Transport, TransportKind};
-use tokio::task::JoinSet;
+pub use self::shared::SharedPool;
+use super::{Connection, TransportKind};
+use crate::rdma::RdmaRoute;
+use crate::topology::{Locality, Proximity};
+use crate::transport::Transport;
 
 /// Load of a connection, in bytes, above which calls prefer another connection. Below it calls share one connection,
 /// because sending small blocks together takes fewer system calls.
 const BUSY_BYTES: u64 = 1 << 20;
-/// Limit of TCP connections to one node. With several, a small get does not wait behind all blocks of a large one. More
-/// than four did not shorten it further.
-const TCP_CONNECTIONS_MAX: usize = 4;
 
 /// The transport of a connection, and its address if there may be several.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum TransportEndpoint {
+pub enum TransportEndpoint {
     /// Shared memory.
     Shm,
     /// RDMA between two devices.
     Rdma(RdmaRoute),
+    /// TCP, with TLS if the cluster has certificates.
     Tcp,
 }
 
 /// Size and memory location of a transfer.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct TransferSpec {
+pub struct TransferSpec {
     /// Maximum number of bytes.
-    pub(crate) bytes: u64,
+    pub bytes: u64,
     /// Location of the caller's memory, if the connection pool depends on it.
-    pub(crate) locality: Locality,
+    pub locality: Locality,
 }
 
 /// The open connections, the oldest first.
 ///
 /// One is enough for shared memory. RDMA has one for each route in use, also beside shared memory. TCP has extra ones while calls
-/// would share one, because a small get would have to wait behind the blocks of a large one.
+/// would share one, because a small get would have to wait behind the blocks of a large one, and because public clouds
+/// limit the rate of each connection.
 #[derive(Default)]
-pub(crate) struct ConnectionPool {
+pub struct ConnectionPool {
     connections: Vec<Arc<PooledConnection>>,
-    /// An extra connection is being opened, or failed to open a moment ago.
-    is_growing: bool,
-    /// The tasks that each close an idle extra or RDMA connection. They are aborted when the connection pool is dropped.
-    pub(crate) extra_connections: JoinSet<()>,
 }
 
 /// A connection and its load.
-pub(crate) struct PooledConnection {
+struct PooledConnection {
     connection: Connection,
     endpoint: TransportEndpoint,
     created: Instant,
@@ -59,17 +61,17 @@ pub(crate) struct PooledConnection {
 }
 
 /// A connection in use by one call. Dropping the lease removes the call from the connection's load.
-pub(crate) struct ConnectionLease {
+pub struct ConnectionLease {
     pooled: Arc<PooledConnection>,
     bytes: u64,
     /// The connection was busy with other calls, and no other one was less busy.
-    pub(crate) is_busy: bool,
+    is_busy: bool,
 }
 
 impl ConnectionPool {
     /// Selects the least loaded connection among those whose device is nearest to the caller's memory; `None`
     /// if none is open. Of equally loaded ones it takes the oldest, so that extra connections become idle.
-    pub(crate) fn lease(&mut self, spec: TransferSpec) -> Option<ConnectionLease> {
+    pub fn lease(&mut self, spec: TransferSpec) -> Option<ConnectionLease> {
         self.remove_closed();
         let least_loaded = self.nearest_to(spec.locality).min_by_key(|pooled| pooled.load_level())?;
         Some(least_loaded.lease(spec.bytes))
@@ -77,7 +79,7 @@ impl ConnectionPool {
 
     /// Returns the number of connections over which a transfer should be distributed, at least one. It uses the RDMA
     /// connections that are nearest to its memory, but only as many as get [`BUSY_BYTES`] each.
-    pub(crate) fn stripes(&mut self, spec: TransferSpec) -> usize {
+    pub fn stripes(&mut self, spec: TransferSpec) -> usize {
         self.remove_closed();
         let rdma_count = self.nearest_to(spec.locality).filter(|pooled| pooled.is_rdma()).count();
         let worthwhile_count = usize::try_from(spec.bytes / BUSY_BYTES).unwrap_or(usize::MAX);
@@ -85,17 +87,17 @@ impl ConnectionPool {
     }
 
     /// Whether calls use shared memory.
-    pub(crate) fn uses_shm(&self) -> bool {
+    pub fn uses_shm(&self) -> bool {
         self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Shm)
     }
 
     /// Whether calls use RDMA.
-    pub(crate) fn uses_rdma(&self) -> bool {
+    pub fn uses_rdma(&self) -> bool {
         self.connections.iter().any(|pooled| pooled.is_rdma())
     }
 
     /// Whether the choice of a connection depends on the location of the caller's memory.
-    pub(crate) fn depends_on_locality(&self) -> bool {
+    pub fn depends_on_locality(&self) -> bool {
         self.connections.iter().any(|pooled| pooled.connection.locality() != Locality::default())
     }
 
@@ -117,15 +119,18 @@ impl ConnectionPool {
         })
     }
 
-    /// Adds a connection in place of those that it supersedes, and returns its entry in the pool. Calls in flight on the
-    /// replaced connections still finish there.
+    /// Adds a shared-memory or TCP connection in place of all others, and leases it for a call of `bytes`. Calls in flight
+    /// on the replaced connections still finish there.
+    pub fn replace(&mut self, connection: Connection, bytes: u64) -> ConnectionLease {
+        let is_shm = connection.transport_kind() == TransportKind::Shm;
+        let endpoint = if is_shm { TransportEndpoint::Shm } else { TransportEndpoint::Tcp };
+        self.insert(connection, endpoint).lease(bytes)
+    }
+
+    /// Adds a connection in place of those that it supersedes, and returns its entry in the pool.
     ///
     /// An RDMA connection replaces those over TCP and an older one on its route. Any other connection replaces all.
-    pub(crate) fn replace(
-        &mut self,
-        connection: Connection,
-        endpoint: TransportEndpoint,
-    ) -> &Arc<PooledConnection> {
+    fn insert(&mut self, connection: Connection, endpoint: TransportEndpoint) -> &Arc<PooledConnection> {
         if endpoint.kind() == TransportKind::Rdma {
             self.connections
                 .retain(|pooled| pooled.endpoint != TransportEndpoint::Tcp && pooled.endpoint != endpoint);
@@ -137,34 +142,24 @@ impl ConnectionPool {
     }
 
     /// Whether an RDMA connection on a route is open.
-    pub(crate) fn has_rail(&self, route: &RdmaRoute) -> bool {
+    pub fn has_rail(&self, route: &RdmaRoute) -> bool {
         self.connections.iter().any(|pooled| pooled.route() == Some(route) && !pooled.connection.is_closed())
     }
 
     /// Removes the RDMA connections whose route is not among `routes`. Calls in flight still finish there.
-    pub(crate) fn retain_rails(&mut self, routes: &[RdmaRoute]) {
+    pub fn retain_rails(&mut self, routes: &[RdmaRoute]) {
         self.connections.retain(|pooled| pooled.route().is_none_or(|route| routes.contains(route)));
     }
 
-    /// Returns true if the caller should open an extra TCP connection, and must then report the result with
-    /// [`ConnectionPool::finish_growth`]. Returns false while another attempt is in progress, or if the pool has
-    /// [`TCP_CONNECTIONS_MAX`] connections.
-    pub(crate) fn begin_growth(&mut self) -> bool {
-        self.remove_finished_tasks();
-        if self.is_growing || self.connections.len() >= TCP_CONNECTIONS_MAX {
-            return false;
-        }
-        self.is_growing = true;
-        true
+    /// The number of connections that the bytes in flight would keep busy, and one for the next call.
+    fn fillable_count(&self) -> usize {
+        let load_bytes: u64 =
+            self.connections.iter().map(|pooled| pooled.load_bytes.load(Ordering::Relaxed)).sum();
+        usize::try_from(load_bytes / BUSY_BYTES + 1).unwrap_or(usize::MAX)
     }
 
-    /// Ends the attempt to open an extra TCP connection. `connection` is `None` if the attempt has failed.
-    ///
-    /// The connection joins the pool only if calls still use TCP. The result then refers to it, so that the caller can
-    /// close it when it becomes idle.
-    pub(crate) fn finish_growth(&mut self, connection: Option<Connection>) -> Option<Weak<PooledConnection>> {
-        self.is_growing = false;
-        let connection = connection?;
+    /// Adds an extra TCP connection and returns its entry, unless calls no longer use TCP.
+    fn add_extra(&mut self, connection: Connection) -> Option<Weak<PooledConnection>> {
         let uses_tcp = self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Tcp);
         if !uses_tcp {
             return None;
@@ -173,14 +168,9 @@ impl ConnectionPool {
         self.connections.last().map(Arc::downgrade)
     }
 
-    /// Removes the finished tasks from `extra_connections`, which would otherwise grow with every new connection.
-    pub(crate) fn remove_finished_tasks(&mut self) {
-        while self.extra_connections.try_join_next().is_some() {}
-    }
-
     /// Performs the periodic idle check of an extra TCP connection or an RDMA connection, and closes the connection if no
     /// call has used it since the previous check. Returns whether the caller must check it again.
-    pub(crate) fn retain_if_used(&mut self, pooled: &Weak<PooledConnection>) -> bool {
+    fn retain_if_used(&mut self, pooled: &Weak<PooledConnection>) -> bool {
         self.remove_closed();
         let position = self.connections.iter().position(|other| Arc::as_ptr(other) == pooled.as_ptr());
         let Some(position) = position else { return false };
@@ -200,13 +190,13 @@ impl ConnectionPool {
 
     /// Removes the connections of one transport that were opened before a failed call `started`. Newer connections stay,
     /// because that failure shows nothing about them.
-    pub(crate) fn remove_older(&mut self, kind: TransportKind, started: Instant) {
+    pub fn remove_older(&mut self, kind: TransportKind, started: Instant) {
         self.connections
             .retain(|pooled| pooled.connection.transport_kind() != kind || pooled.created > started);
     }
 
     /// Whether any connection is open.
-    pub(crate) fn has_open(&mut self) -> bool {
+    pub fn has_open(&mut self) -> bool {
         self.remove_closed();
         !self.connections.is_empty()
     }
@@ -256,7 +246,7 @@ impl PooledConnection {
     }
 
     /// Adds a call of `bytes` to the load, until the lease is dropped.
-    pub(crate) fn lease(self: &Arc<Self>, bytes: u64) -> ConnectionLease {
+    fn lease(self: &Arc<Self>, bytes: u64) -> ConnectionLease {
         // A call of unknown size counts as well.
         let bytes = bytes.max(1);
         self.was_used.store(true, Ordering::Relaxed);
@@ -266,26 +256,16 @@ impl PooledConnection {
     }
 }
 
-/// Distributes blocks in turn over at most `stripes` parts, one for each connection. Neighbours go to different
-/// connections, so that blocks arrive roughly in chain order.
-pub(crate) fn distribute<T>(blocks: Vec<T>, stripes: usize) -> Vec<Vec<T>> {
-    let part_count = stripes.min(blocks.len()).max(1);
-    let mut parts: Vec<Vec<T>> = (0..part_count).map(|_| Vec::new()).collect();
-    for (position, block) in blocks.into_iter().enumerate() {
-        parts[position % part_count].push(block);
-    }
-    parts
-}
-
 impl ConnectionLease {
     /// The transport and address of the connection.
-    pub(crate) fn endpoint(&self) -> &TransportEndpoint {
+    pub fn endpoint(&self) -> &TransportEndpoint {
         &self.pooled.endpoint
     }
 }
 
 impl TransportEndpoint {
-    pub(crate) fn kind(&self) -> TransportKind {
+    /// The transport without its address.
+    pub fn kind(&self) -> TransportKind {
         match self {
             Self::Shm => TransportKind::Shm,
             Self::Rdma(_) => TransportKind::Rdma,
@@ -305,18 +285,5 @@ impl Deref for ConnectionLease {
 impl Drop for ConnectionLease {
     fn drop(&mut self) {
         self.pooled.load_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn neighbours_go_to_different_connections() {
-        assert_eq!(distribute(vec![0, 1, 2, 3, 4], 2), [vec![0, 2, 4], vec![1, 3]]);
-        assert_eq!(distribute(vec![0, 1], 4), [[0], [1]]);
-        assert_eq!(distribute(vec![0, 1], 0), [[0, 1]]);
-        assert_eq!(distribute(Vec::<u8>::new(), 4), [[]; 1] as [[u8; 0]; 1]);
     }
 }

@@ -1,7 +1,10 @@
 //! Connections to the block services of other nodes.
 //!
-//! Every node is reached by TCP. Copies use RDMA instead if both nodes have it, over two devices in turns.
+//! Every node is reached by TCP, over as many connections as the bytes in flight need.
+//! Copies use RDMA instead if both nodes have it, over two devices in turns.
 //! Each peer has another pair, so that a node uses all its devices. A *rail* is the connection over one pair of devices.
+
+mod probe;
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -9,13 +12,24 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{
-    Connection, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute, TransferMemory, Transport,
+    Connection, ConnectionLease, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute, SharedPool,
+    TransferMemory, TransferSpec, Transport, TransportKind,
 };
-use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
+use hearth_proto::limits::{PEER_CALL_TIMEOUT, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
+pub(crate) use self::probe::DataPortProbe;
+
+/// Limit of TCP connections to one node. Public clouds give one connection about a tenth of a host's link, and the copies
+/// for all ranks of another host share these connections.
+const TCP_CONNECTIONS_MAX: usize = 16;
+/// How long an extra TCP connection may be idle.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest wait of a copy for extra connections. Without it, the first connection would receive a whole load before the
+/// others are open.
+const GROWTH_WAIT_MAX: Duration = Duration::from_millis(50);
 /// Pause between two attempts to connect to the RDMA devices of a node that have no connection. Without it, every copy
 /// could start an attempt. Copies use the other rails or TCP meanwhile.
 const RAIL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,8 +56,9 @@ pub(crate) struct BlockPeers {
 pub(crate) struct BlockPeer {
     node: NodeId,
     address: String,
-    /// Locked while connecting, so that concurrent callers share one connection.
-    connection: tokio::sync::Mutex<Option<Connection>>,
+    tcp: SharedPool,
+    /// Held while the first TCP connection is opened, so that concurrent copies open only one.
+    connecting: tokio::sync::Mutex<()>,
     own_rails: Option<OwnRails>,
     /// A random number that selects the devices for this peer.
     spread: usize,
@@ -106,44 +121,61 @@ impl BlockPeer {
         Self {
             node,
             address: address.to_owned(),
-            connection: tokio::sync::Mutex::default(),
+            tcp: SharedPool::new(TCP_CONNECTIONS_MAX),
+            connecting: tokio::sync::Mutex::default(),
             own_rails,
             spread: RandomState::new().hash_one(node) as usize,
             rails: Mutex::default(),
         }
     }
 
-    /// Returns the TCP connection to this peer, and opens it if necessary. Returns `None` if that fails or the
-    /// deadline passes.
-    pub(crate) async fn connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
-        let connecting = self.reuse_or_connect(cluster, deadline);
-        tokio::time::timeout_at(deadline.into(), connecting).await.unwrap_or(None)
+    /// Returns the least loaded TCP connection for a copy of `bytes`, and opens connections if necessary. Returns `None` if
+    /// no connection opens before the deadline.
+    pub(crate) async fn lease(
+        &self,
+        cluster: &Cluster,
+        bytes: u64,
+        deadline: Instant,
+    ) -> Option<ConnectionLease> {
+        let spec = TransferSpec { bytes, ..TransferSpec::default() };
+        let existing = self.tcp.lock().lease(spec);
+        let lease = match existing {
+            Some(lease) => lease,
+            None => tokio::time::timeout_at(deadline.into(), self.first_lease(cluster, spec, deadline))
+                .await
+                .ok()??,
+        };
+        self.tcp.grow_if_busy(&lease, IDLE_TIMEOUT, || {
+            connect_tcp(
+                self.node,
+                self.address.clone(),
+                connection_options(cluster),
+                Instant::now() + PEER_CALL_TIMEOUT,
+            )
+        });
+        Some(self.tcp.lease_after_growth(lease, spec, GROWTH_WAIT_MAX).await)
     }
 
-    /// Returns the open connection, or opens a new one and keeps it. Returns `None` if that fails, or another node
-    /// answers at the address. `deadline` limits only this call's own attempt, not its wait for another caller that is
-    /// connecting.
-    async fn reuse_or_connect(&self, cluster: &Cluster, deadline: Instant) -> Option<Connection> {
-        let mut current = self.connection.lock().await;
-        if let Some(connection) = &*current
-            && !connection.is_closed()
-        {
-            return Some(connection.clone());
-        }
+    /// Closes the TCP connections that were open before a copy that started at `started_at` has timed out. A connection that
+    /// has lost packets for long would otherwise retransmit only after minutes (INV-RECOVER).
+    pub(crate) fn close_stalled(&self, started_at: Instant) {
+        self.tcp.lock().remove_older(TransportKind::Tcp, started_at);
+    }
 
-        let connection = match Connection::tcp(&self.address, connection_options(cluster), deadline).await {
-            Ok(connection) => connection,
-            Err(error) => {
-                tracing::debug!(node = %self.node, %error, "cannot connect to the block service of another node");
-                return None;
-            }
-        };
-        // Addresses are reused, so another node may answer.
-        if connection.peer().node_id != self.node {
-            return None;
+    /// Opens the first TCP connection, unless another copy has done so meanwhile.
+    async fn first_lease(
+        &self,
+        cluster: &Cluster,
+        spec: TransferSpec,
+        deadline: Instant,
+    ) -> Option<ConnectionLease> {
+        let _connecting = self.connecting.lock().await;
+        if let Some(lease) = self.tcp.lock().lease(spec) {
+            return Some(lease);
         }
-        *current = Some(connection.clone());
-        Some(connection)
+        let connection =
+            connect_tcp(self.node, self.address.clone(), connection_options(cluster), deadline).await?;
+        Some(self.tcp.lock().replace(connection, spec.bytes))
     }
 
     /// Returns one of the open RDMA connections to this peer, each in turn; `None` if none is open, so that the copy uses
@@ -213,6 +245,22 @@ impl BlockPeer {
                 tracing::debug!(node = %self.node, %route, error = ?other.err(), "copies do not use this RDMA route");
                 false
             }
+        }
+    }
+}
+
+/// Opens a TCP connection to the block service of `node`. Returns `None` if that fails, or another node has the address.
+async fn connect_tcp(
+    node: NodeId,
+    address: String,
+    options: ConnectionOptions,
+    deadline: Instant,
+) -> Option<Connection> {
+    match Connection::tcp(&address, options, deadline).await {
+        Ok(connection) => (connection.peer().node_id == node).then_some(connection),
+        Err(error) => {
+            tracing::debug!(%node, %error, "cannot connect to the block service of another node");
+            None
         }
     }
 }

@@ -1,0 +1,68 @@
+//! The durations of the latest syncs of the log, from which a node learns that its disk is too slow for a role (INV-GRAY).
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// Multiple of the limit that consecutive slow syncs must take together. A single stall is usually shorter.
+const SLOW_FACTOR: u32 = 5;
+/// Multiple of the limit after which a sync no longer shows the state of the disk. An idle node does not sync.
+const VALID_FACTOR: u32 = 20;
+
+/// The sync in progress, and the latest ones that have ended.
+#[derive(Debug, Default)]
+pub(super) struct SyncTimes {
+    started_at: Option<Instant>,
+    /// The end and the duration of each sync, the latest first.
+    ended: VecDeque<(Instant, Duration)>,
+}
+
+impl SyncTimes {
+    pub(super) fn start(&mut self, now: Instant) {
+        self.started_at = Some(now);
+    }
+
+    pub(super) fn end(&mut self, now: Instant) {
+        let Some(started_at) = self.started_at.take() else { return };
+        self.ended.push_front((now, now.duration_since(started_at)));
+        self.ended.truncate(SLOW_FACTOR as usize);
+    }
+
+    /// Returns the longest duration among the latest syncs, if each has exceeded `limit`, and all together
+    /// [`SLOW_FACTOR`] times that.
+    pub(super) fn slow_duration(&self, limit: Duration, now: Instant) -> Option<Duration> {
+        let in_progress =
+            self.started_at.map(|at| now.duration_since(at)).filter(|duration| *duration > limit);
+        let recent =
+            self.ended.iter().filter(|(ended_at, _)| now.duration_since(*ended_at) < limit * VALID_FACTOR);
+        let slow =
+            recent.map(|(_, duration)| *duration).take_while(|duration| *duration > limit).chain(in_progress);
+        if slow.clone().sum::<Duration>() < limit * SLOW_FACTOR {
+            return None;
+        }
+        slow.max()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn syncs_are_slow_from_the_second_stall_until_a_fast_one_or_an_idle_time() {
+        let limit = Duration::from_secs(1);
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut times = SyncTimes::default();
+        times.start(at(0));
+        times.end(at(3));
+        assert_eq!(times.slow_duration(limit, at(3)), None);
+        times.start(at(4));
+        assert_eq!(times.slow_duration(limit, at(6)), Some(limit * 3), "the sync in progress counts");
+        times.end(at(8));
+        assert_eq!(times.slow_duration(limit, at(9)), Some(limit * 4));
+        assert_eq!(times.slow_duration(limit, at(30)), None);
+        times.start(at(9));
+        times.end(at(9));
+        assert_eq!(times.slow_duration(limit, at(9)), None);
+    }
+}
