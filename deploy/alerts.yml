@@ -19,6 +19,20 @@ groups:
         annotations:
           summary: "Nodes send no heartbeats. Blocks that only they have are misses."
           runbook_url: docs/operations/troubleshooting.md#hearthnodedown
+      - alert: HearthNetworkFault
+        expr: max by (job, code) (hearth_finding{code=~"network_fault|link_failed|syncs_slow"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A host or a link works only in part ({{ $labels.code }})."
+          runbook_url: docs/operations/troubleshooting.md#hearthnetworkfault
+      - alert: HearthSeedsLost
+        expr: max by (job) (hearth_finding{code="seeds_lost"}) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "No seed is a running member, so new hosts cannot join."
+          runbook_url: docs/operations/troubleshooting.md#hearthseedslost
       - alert: HearthNodeNotReady
         expr: hearth_ready == 0
         for: 5m

@@ -341,6 +341,12 @@ def test_reports_of_engines_count_the_saved_tokens(deployment: Deployment) -> No
     deployment.wait('hearth_router_computed_tokens_total{model="counted", cause="unusable"} == 6')
 
 
+@provokes("HearthNetworkFault", "HearthSeedsLost")
+def test_the_seed_of_the_other_nodes_is_paused(deployment: Deployment, alerts: ExpectedAlerts) -> None:
+    with paused(deployment.nodes[0].pid):
+        alerts.wait_firing()
+
+
 @provokes("HearthEnginesNotSharing")
 def test_an_engine_serves_without_the_store(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     report = {"process": "off", "models": ["off"], "problems": [{"state": "off", "cause": "a hook is missing", "fix": "upgrade"}]}

@@ -18,14 +18,17 @@ PROMPT = list(range(100, 164))
 
 
 class Host:
-    """A network namespace with the address `10.0.0.NUMBER`, on the bridge `hosts`."""
+    """A network namespace with the address `10.0.0.NUMBER`, on the bridge `hosts`. It resolves the guide's name."""
 
     def __init__(self, number: int, folder: Path) -> None:
         self.address = f"10.0.0.{number}"
         self.folder = folder / str(number)
         self.folder.mkdir()
         # The namespace exists from the first line of output until the input is closed.
-        command = ["unshare", "--net", "--uts", "sh", "-c", f"hostname host-{number} && echo && cat"]
+        names = self.folder / "hosts"
+        names.write_text("127.0.0.1 localhost\n" + "".join(f"10.0.0.{host} hearth.internal\n" for host in (1, 2, 3)))
+        setup = f"hostname host-{number} && mount --bind {names} /etc/hosts && echo && cat"
+        command = ["unshare", "--net", "--uts", "--mount", "sh", "-c", setup]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.process.stdout.readline()
         shell(f"ip link add host{number} master hosts up type veth peer name eth0 netns {self.process.pid}")
@@ -35,7 +38,7 @@ class Host:
         """Returns a command that runs a block on this host."""
         # `Terminals` sets these variables for a single node, and they would override the file of settings.
         script = shlex.quote(f"trap : TERM; unset HEARTH_DATA_DIR HEARTH_SOCKET_DIR; cd {self.folder}\n{block}")
-        return f"nsenter --target {self.process.pid} --net --uts bash -e -c {script}"
+        return f"nsenter --target {self.process.pid} --net --uts --mount bash -e -c {script}"
 
     def list_sockets(self) -> set[tuple[str, int]]:
         """Returns the address and the port of each listening TCP and UDP socket."""

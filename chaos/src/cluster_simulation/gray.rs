@@ -5,7 +5,6 @@ use hearth_proto::{GroupId, NodeId};
 use turmoil::Sim;
 
 use crate::invariants::InvariantChecks;
-use crate::run::run_until_healed;
 use crate::workload::Clients;
 use crate::world::World;
 use crate::world::machine::{Machine, StartPlan};
@@ -43,7 +42,7 @@ pub(crate) struct GrayHistory<'a, 'b> {
 }
 
 impl GrayHistory<'_, '_> {
-    /// Runs a history with one fault, which `seed` selects. The victim is the control leader, or the node that the storage
+    /// Runs a history with one fault, which `seed` selects, up to the end of the fault. The victim is the control leader, or the node that the storage
     /// node follows.
     ///
     /// # Errors
@@ -88,9 +87,7 @@ impl GrayHistory<'_, '_> {
         }
 
         world.set_call_fault(victim.index, None);
-        world.begin_healing();
-        self.checks.begin_healing();
-        run_until_healed(self.sim, world, self.checks)
+        Ok(())
     }
 
     /// Runs a history in which all five directory nodes receive SIGTERM together, and three other nodes remain.

@@ -124,9 +124,9 @@ pub(crate) fn run(kind: HistoryKind, seed: u64, faults_ms: u64, verbose: bool) -
     }
     let result = match kind {
         HistoryKind::Autoscaler => AutoscalerDay::new(&mut sim, world, &mut checks, &clients).run(seed),
-        HistoryKind::Gray => {
-            GrayHistory { sim: &mut sim, world, checks: &mut checks, clients: &clients }.run_fault(seed)
-        }
+        HistoryKind::Gray => GrayHistory { sim: &mut sim, world, checks: &mut checks, clients: &clients }
+            .run_fault(seed)
+            .and_then(|()| run_until_healed(&mut sim, world, &mut checks)),
         HistoryKind::MassStop => {
             GrayHistory { sim: &mut sim, world, checks: &mut checks, clients: &clients }.run_mass_stop()
         }
@@ -218,17 +218,13 @@ fn run_workload(
 
     world.record_event("the faults end");
     faults.heal(sim, world);
-    world.begin_healing();
-    checks.begin_healing();
     run_until_healed(sim, world, checks)
 }
 
 /// Runs without faults until the cluster has recovered, for at most [`HEALING_MS`].
-pub(crate) fn run_until_healed(
-    sim: &mut Sim<'_>,
-    world: &World,
-    checks: &mut InvariantChecks,
-) -> Result<(), String> {
+fn run_until_healed(sim: &mut Sim<'_>, world: &World, checks: &mut InvariantChecks) -> Result<(), String> {
+    world.begin_healing();
+    checks.begin_healing();
     let deadline_ms = world.now_ms() + HEALING_MS;
     while world.now_ms() < deadline_ms {
         world.step(sim)?;

@@ -3,9 +3,11 @@
 //! Nodes are asked one after the other until one answers.
 
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::{Either, select};
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{BlockKey, GroupId, Incarnation, LogIndex, NodeId, Tier, TraceParent, v1};
@@ -19,6 +21,9 @@ use crate::health::FailureCause;
 use crate::nodes::{ControlPeer, RecentMisses, Topology};
 use crate::rpc::{CallFailure, Discovery, PeerCaller, RetryPolicy, record_read_failure};
 use crate::trace::{self, current_trace, with_trace};
+
+/// Longest wait for a detached local node after the cluster has answered. That node may have stopped responding too.
+const DETACHED_NODE_WAIT: Duration = Duration::from_millis(50);
 
 /// One stored replica of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -307,21 +312,41 @@ impl BlockLocator {
         deadline: Instant,
     ) -> Result<LookupResult, LookupError> {
         self.discovery.refresh_nodes_if_old();
-        let detached = self.topology.detached_local_node().filter(|_| request.freshness.is_none());
-        let Some((local_node, local_peer)) = detached else {
-            return self.ask_any_node(chain, request, deadline).await;
-        };
+        match self.topology.detached_local_node() {
+            // Boxed, so that the rare case does not enlarge the future of every lookup.
+            Some((node, peer)) if request.freshness.is_none() => {
+                Box::pin(self.ask_with_detached_node(chain, request, node, &peer, deadline)).await
+            }
+            _ => self.ask_any_node(chain, request, deadline).await,
+        }
+    }
 
+    /// Sends a lookup to the cluster and to the detached `local_node` concurrently, and merges their answers.
+    async fn ask_with_detached_node(
+        &self,
+        chain: &Chain,
+        request: v1::LookupBlocksRequest,
+        local_node: NodeId,
+        local_peer: &ControlPeer,
+        deadline: Instant,
+    ) -> Result<LookupResult, LookupError> {
+        let local_request = v1::LookupBlocksRequest { is_local_only: true, ..request.clone() };
         let local_call =
-            self.peers.call_peer(&local_peer, request.clone(), deadline, &request_lookup, |peer, result| {
+            self.peers.call_peer(local_peer, local_request, deadline, &request_lookup, |peer, result| {
                 // The nodes in the answer are ignored, because the list of a detached node is outdated.
                 let answer = result.map_err(|failure| record_read_failure(peer, failure)).ok()?;
                 let is_valid = answer.node_id == local_node.0 && answer.blocks.len() == chain.len();
                 is_valid.then(|| parse_lookup(chain, answer))
             });
-        // Boxed, so that the rare case does not enlarge the future of every lookup.
-        let both = futures::future::join(self.ask_any_node(chain, request, deadline), local_call);
-        match Box::pin(both).await {
+
+        let (result, local) =
+            match select(pin!(self.ask_any_node(chain, request, deadline)), pin!(local_call)).await {
+                Either::Left((result, local_call)) => {
+                    (result, tokio::time::timeout(DETACHED_NODE_WAIT, local_call).await.unwrap_or(None))
+                }
+                Either::Right((local, cluster_call)) => (cluster_call.await, local),
+            };
+        match (result, local) {
             (Ok(lookup), Some(local)) => Ok(lookup.with_replicas_of(local_node, &local)),
             (Err(_), Some(local)) => Ok(local),
             (result, None) => result,

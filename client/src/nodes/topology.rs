@@ -55,8 +55,8 @@ struct KnownNodes {
     is_local_on_host: bool,
     /// The gRPC services of `local_node`, which may have another address than the node advertises.
     local_peer: Option<Arc<ControlPeer>>,
-    /// Whether `local_node` has reported that its metadata has stopped.
-    is_local_metadata_stopped: bool,
+    /// Whether `local_node` has reported that its metadata has stopped or is incomplete.
+    local_lacks_metadata: bool,
     refreshed_at: Option<Instant>,
     failover: Option<Failover>,
     used_transports: Arc<UsedTransports>,
@@ -240,11 +240,11 @@ impl Topology {
         self.known.write().substitute_seed_node = Some(node);
     }
 
-    /// Records whether the metadata of `node` has stopped, if that is the local node.
-    pub(crate) fn set_metadata_stopped(&self, node: NodeId, is_stopped: bool) {
+    /// Records whether the metadata of `node` has stopped or is incomplete, if that is the local node.
+    pub(crate) fn set_lacks_metadata(&self, node: NodeId, lacks_metadata: bool) {
         let mut known = self.known.write();
         if known.local_node == Some(node) {
-            known.is_local_metadata_stopped = is_stopped;
+            known.local_lacks_metadata = lacks_metadata;
         }
     }
 
@@ -412,7 +412,7 @@ impl Topology {
     /// prefer different ones.
     ///
     /// The node on this host remains the first one while it responds, even if the cluster lists it as down: the fault may
-    /// be in the link to all other nodes. If its metadata has stopped, it comes last, because the links work then.
+    /// be in the link to all other nodes. If it lacks metadata, it comes last, because it may not serve its blocks.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
         let largest_bytes = known.largest_warm_bytes();
@@ -442,7 +442,7 @@ impl Topology {
             && !local_node.is_up()
         {
             let is_preferred =
-                !known.is_local_metadata_stopped && !is_only_voter(&local_node.description, largest_bytes);
+                !known.local_lacks_metadata && !is_only_voter(&local_node.description, largest_bytes);
             let position = if is_preferred { 0 } else { peers.len() };
             peers.insert(position, Arc::clone(&local_node.data_peer));
         }
@@ -481,16 +481,20 @@ impl KnownNodes {
 
     /// Returns the node on this host, unless it was removed or its latest gRPC call has failed.
     fn responding_local_node(&self) -> Option<NodeId> {
-        let local_node = self.local_node.filter(|_| self.is_local_on_host)?;
+        let local_node = self.local_node?;
         let responds = self.local_peer.as_ref()?.health.current_failure().is_none();
-        (responds && self.nodes.get(&local_node)?.may_be_local()).then_some(local_node)
+        (self.is_local_on_host && responds && self.nodes.get(&local_node)?.may_be_local())
+            .then_some(local_node)
     }
 
     /// Returns the gRPC services of the local node, unless it was removed. A node that is listed as down is included,
     /// because only a call shows whether it responds.
     fn preferred_local_peer(&self) -> Option<&Arc<ControlPeer>> {
         let local_node = self.nodes.get(&self.local_node?)?;
-        self.local_peer.as_ref().filter(|_| local_node.may_be_local())
+        if !local_node.may_be_local() {
+            return None;
+        }
+        self.local_peer.as_ref()
     }
 
     /// Returns the nodes that this client asks if its seeds fail: at most [`FALLBACK_NODES_MAX`] of those that are up. In

@@ -1,9 +1,11 @@
 //! Discovery of the nodes of a cluster.
 
 use std::ops::ControlFlow;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::future::maybe_done;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hearth_proto::v1::directory_client::DirectoryClient;
@@ -144,25 +146,45 @@ impl Discovery {
                     Err(cause) => ControlFlow::Continue(cause),
                 }
             });
-        match attempts.await {
-            Ok(result) => result,
-            Err(mut failures) => {
-                // Without the boxes, the futures of callers nest deeper than the compiler's default limit.
-                if are_all_absent(&failures)
-                    && let Some(answer) = self.nodes_of_local_seed(deadline).boxed().await
-                {
-                    return Ok(answer);
-                }
-                detect_block_ports(&self.config, &mut failures, deadline).boxed().await;
-                Err(discovery_error(failures, self.config.cluster))
+
+        // Seeds that drop packets use all the time, so the search runs beside late attempts. Without the boxes, the futures
+        // of callers nest deeper than the compiler's default limit.
+        let mut search = maybe_done(find_local_seed(&self.config, &self.topology, deadline).boxed());
+        let search_when_late = async {
+            tokio::time::sleep_until(halfway_to(deadline).into()).await;
+            (&mut search).await;
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            biased;
+            result = attempts => result,
+            never = search_when_late => never,
+        };
+        let mut failures = match result {
+            Ok(result) => return result,
+            Err(failures) => failures,
+        };
+
+        if are_all_absent(&failures) {
+            (&mut search).await;
+            if let Some(Some((peer, answer))) = Pin::new(&mut search).take_output()
+                && let Some(answer) = self.accept_local_seed(&peer, answer)
+            {
+                return Ok((peer.address.clone(), answer));
             }
         }
+        detect_block_ports(&self.config, &mut failures, deadline).boxed().await;
+        Err(discovery_error(failures, self.config.cluster))
     }
 
-    /// Continues with the node on this host in place of absent seeds, if that node belongs to the client's cluster.
-    async fn nodes_of_local_seed(&self, deadline: Instant) -> Option<(String, v1::ListNodesResponse)> {
-        let (peer, answer) = find_local_seed(&self.config, &self.topology, halfway_to(deadline)).await?;
-        let answer = self.accept_nodes(&peer, Ok(answer)).ok()?;
+    /// Continues with the node on this host in place of absent seeds. Returns its answer, unless the client has meanwhile
+    /// adopted another cluster.
+    fn accept_local_seed(
+        &self,
+        peer: &ControlPeer,
+        answer: v1::ListNodesResponse,
+    ) -> Option<v1::ListNodesResponse> {
+        let answer = self.accept_nodes(peer, Ok(answer)).ok()?;
         self.topology.set_substitute_seed(NodeId(answer.node_id));
         self.topology.choose_local_node();
         tracing::warn!(
@@ -170,7 +192,7 @@ impl Discovery {
             self.config.seeds.join(","),
             peer.address
         );
-        Some((peer.address.clone(), answer))
+        Some(answer)
     }
 
     /// Asks one node for its list of nodes, even if that node is paused. Updates the known nodes and the health of the
@@ -211,7 +233,7 @@ impl Discovery {
         }
         self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
         self.topology.choose_local_node();
-        self.topology.set_metadata_stopped(NodeId(answer.node_id), answer.is_metadata_stopped);
+        self.topology.set_lacks_metadata(NodeId(answer.node_id), answer.lacks_metadata);
         Ok(answer)
     }
 

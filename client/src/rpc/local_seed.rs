@@ -35,6 +35,8 @@ pub(super) async fn find_local_seed(
         return None;
     }
 
+    // The rest of the time is for the search for a wrong port.
+    let deadline = halfway_to(deadline);
     let request = v1::ListNodesRequest { seeds: resolve_seeds(&config.seeds, halfway_to(deadline)).await };
     let calls = addresses.iter().map(async |address| {
         let peer = Arc::new(ControlPeer::new(address, config.tls.as_ref())?);

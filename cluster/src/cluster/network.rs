@@ -31,7 +31,7 @@ impl Cluster {
     }
 
     /// Whether a client with one of these addresses as its seed is meant for this cluster: the address is a seed of this
-    /// node too, or that of a member which no operator has removed.
+    /// node too, or that of a member that was not removed.
     pub fn recognizes_seed(&self, addresses: &[String]) -> bool {
         !addresses.is_empty() && self.0.seed_check.recognizes(addresses)
     }

@@ -67,13 +67,12 @@ impl SeedCheck {
         &[]
     }
 
-    /// Whether a member of this cluster has had one of `addresses`, or this node has one of them as a seed. A member that an
-    /// operator has removed does not count, because its host may belong to another cluster now.
+    /// Whether a member of this cluster has one of `addresses`, or this node has one of them as a seed. A removed member does
+    /// not count, because its address may belong to another cluster now.
     pub(crate) fn recognizes(&self, addresses: &[String]) -> bool {
         let addresses: BTreeSet<&String> = addresses.iter().collect();
         let control = self.control.read();
-        let mut members =
-            control.nodes().filter(|node| node.state() != v1::NodeState::Removed || node.is_expired);
+        let mut members = control.nodes().filter(|node| node.state() != v1::NodeState::Removed);
         self.config.seeds.iter().any(|seed| addresses.contains(seed))
             || members.any(|node| addresses.contains(&node.control_address))
     }

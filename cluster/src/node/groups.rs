@@ -30,6 +30,8 @@ const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Shortest time for which the groups run. A leader's first message may arrive before the control state lists this node
 /// as a member.
 const RUNNING_TIME_MIN: Duration = Duration::from_secs(5);
+/// Election timeouts for which syncs count as slow after they have become fast again.
+const SLOW_SYNC_HOLD_FACTOR: u32 = 20;
 
 const _: () = assert!(RESTART_PAUSE_MIN.as_millis() < RESTART_PAUSE_MAX.as_millis(), "the pauses must grow");
 
@@ -55,6 +57,8 @@ pub(crate) struct LocalGroups {
     /// The groups that this node has left, each with a committed entry at which it was no member.
     left_groups: Mutex<Vec<v1::GroupIndex>>,
     is_directory_full: AtomicBool,
+    /// The latest result of [`Self::slow_sync_duration`], and when the syncs were last slow.
+    slow_sync: Mutex<Option<(Duration, Instant)>>,
     /// Whether the last start or update of the groups has failed.
     has_failed_update: AtomicBool,
     /// Cancelled when the node shuts down.
@@ -117,6 +121,7 @@ impl LocalGroups {
             storage: tokio::sync::Mutex::new(Some(folder.storage)),
             needed: Arc::default(),
             left_groups: Mutex::default(),
+            slow_sync: Mutex::default(),
             is_directory_full: AtomicBool::new(false),
             has_failed_update: AtomicBool::new(false),
             stopping,
@@ -338,9 +343,17 @@ impl LocalGroups {
     }
 
     /// Returns the duration of the longest recent sync of the log, if syncs keep taking longer than an election timeout.
+    /// The result lasts for some seconds, so that roles do not follow each stall of a disk.
     pub(crate) fn slow_sync_duration(&self) -> Option<Duration> {
-        let storage = self.storage.try_lock().ok()?;
-        storage.as_ref()?.sync.slow_duration(Duration::from_millis(self.tuning.election_ms.end))
+        let limit = Duration::from_millis(self.tuning.election_ms.end);
+        let mut latest = self.slow_sync.lock();
+        if let Ok(storage) = self.storage.try_lock()
+            && let Some(duration) = storage.as_ref().and_then(|storage| storage.sync.slow_duration(limit))
+        {
+            *latest = Some((duration, Instant::now()));
+        }
+        let (duration, seen_at) = (*latest)?;
+        (seen_at.elapsed() < limit * SLOW_SYNC_HOLD_FACTOR).then_some(duration)
     }
 
     /// Stops the groups and closes the folder.

@@ -30,7 +30,7 @@ use self::groups::OpenFolder;
 pub(crate) use self::groups::{GroupSet, LocalGroups, SaveOutcome};
 pub(crate) use self::leaders::{Leaders, RelayedLeader, leader_from_wire, not_leader};
 pub use self::links::NetworkProblems;
-pub(crate) use self::links::{LeaderChange, LinkDiagnosis, Links};
+pub(crate) use self::links::{LeaderChange, LinkDiagnosis, Links, ReportSource};
 pub(crate) use self::proposals::{
     ProposalGate, ProposalStream, Proposer, outdated_build, pause_before_retry, removal_risk,
 };

@@ -59,7 +59,9 @@ impl Directory for DirectoryService {
         let mut blocks = self.local_replicas(namespace, &keys);
         let prefers_this_node =
             request.preferred_node_id == self.member.node_id.0 && freshness == Freshness::Any;
-        let asked = if prefers_this_node {
+        let asked = if request.is_local_only {
+            Vec::new()
+        } else if prefers_this_node {
             self.positions_to_ask(namespace, &keys, &blocks)
         } else {
             (0..keys.len()).collect()
@@ -105,7 +107,7 @@ impl Directory for DirectoryService {
         }
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
-            is_incomplete: answer.is_unanswered(),
+            is_incomplete: answer.is_unanswered() || request.is_local_only,
             applied: answer.applied.iter().map(group_index).collect(),
             staleness_ms: answer.staleness.map_or(u64::MAX, |staleness| staleness.as_millis() as u64),
             node_id: self.member.node_id.0,
@@ -128,7 +130,7 @@ impl Directory for DirectoryService {
             applied_index: self.cluster.control_index(),
             is_suspended: self.cluster.suspension().is_some(),
             is_detached: self.is_detached(),
-            is_metadata_stopped: self.cluster.failure().is_some(),
+            lacks_metadata: self.cluster.failure().is_some() || !self.cluster.knows_earlier_purges(),
             recognizes_seed: self.cluster.recognizes_seed(&request.get_ref().seeds),
             node_id: self.member.node_id.0,
         }))

@@ -1,6 +1,7 @@
 //! Hosts that leave and return without an operator (INV-RECOVER).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig};
 use hearth_harness::blocks::{chain, put_all};
@@ -156,6 +157,14 @@ async fn a_client_without_a_living_seed_uses_the_node_on_its_host_if_that_is_in_
     let nodes = put_all(&engine, &chain(1, 4), 64, AckLevel::Host).await.expect("stored");
     assert_eq!(nodes, [NodeId(3)].into());
     wait_visible(&engine, &chain(1, 4)).await;
+
+    // A paused node is as silent as a host that a cloud has released.
+    cluster.nodes[0].pause().expect("the node runs");
+    let socket_dir = Some(cluster.nodes[2].data_dir());
+    let deadline = Duration::from_secs(8);
+    let config =
+        ClientConfig { socket_dir, deadline, ..ClientConfig::new([cluster.nodes[0].control_address()]) };
+    Client::connect(config).await.expect("the local node replaces a silent seed");
 
     let refusal = Client::connect(config_on(&stranger, 0)).await.err().expect("INV-MEMBER");
     assert!(refusal.to_string().contains("connection refused"), "{refusal}");

@@ -31,7 +31,7 @@ const SMALL_MTU_BYTES: usize = 1_400;
 pub(crate) enum CallFault {
     /// The connections that other machines have opened, or try to open, lose all messages.
     NoIncoming,
-    /// The same for the connections of the machine itself.
+    /// The connections that the machine has opened, or tries to open, lose all messages.
     NoOutgoing,
     /// Other machines cannot open further connections.
     NoNewConnections,

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::probe::{MESSAGE_BYTES, PortProtocol, ProbeHandshake};
 use crate::membership::Registration;
-use crate::node::{Links, NodeParts};
+use crate::node::{Links, NodeParts, ReportSource};
 use crate::raft::Peers;
 
 /// Sends and receives the calls `ProbeLink`.
@@ -50,7 +50,7 @@ impl ControlPort {
         let Some(report) = request.report else {
             return Ok(v1::ProbeLinkResponse { report: None, padding: request.padding });
         };
-        self.links.record_report(report);
+        self.links.record_report(report, ReportSource::Request);
         Ok(v1::ProbeLinkResponse { report: Some(self.own_report()), padding: Bytes::new() })
     }
 
@@ -58,7 +58,7 @@ impl ControlPort {
         let request = v1::ProbeLinkRequest { report: Some(self.own_report()), ..self.request(target) };
         let response = ClusterClient::new(channel).probe_link(request).await?.into_inner();
         if let Some(report) = response.report {
-            self.links.record_report(v1::LinkReport { node_id: target.0, ..report });
+            self.links.record_report(v1::LinkReport { node_id: target.0, ..report }, ReportSource::Response);
         }
         Ok(())
     }

@@ -84,13 +84,13 @@ impl LinkDiagnosis {
         usable.filter(|other| self.control.is_doubtful(node, *other)).count()
     }
 
-    /// The nodes at either end of a link whose latest probe has failed, on any port.
+    /// The nodes at either end of a link whose latest probe has failed, on any port, unless the other end is faulty.
     pub(crate) fn suspects(&self) -> BTreeSet<NodeId> {
         let mut suspects = BTreeSet::new();
         for graph in [&self.control, &self.data] {
-            let is_suspect =
-                |node: &NodeId| graph.neighbours(*node).any(|other| graph.is_doubtful(*node, other));
-            suspects.extend(graph.nodes().filter(is_suspect));
+            for other in graph.nodes().filter(|other| !graph.is_faulty(*other)) {
+                suspects.extend(graph.neighbours(other).filter(|node| graph.is_doubtful(*node, other)));
+            }
         }
         suspects
     }
@@ -132,13 +132,17 @@ impl LinkDiagnosis {
             let faulty: BTreeSet<NodeId> = graph.nodes().filter(|node| graph.is_faulty(*node)).collect();
             for &node in &faulty {
                 let label = label_of(node);
-                let calls = FailedCalls::of(graph, node, &faulty);
-                // A host that refuses connections and sends nothing has a stopped process, and no network fault.
-                let is_stopped =
-                    calls.incoming == Some(ProbeResult::Refused) && !self.reporting.contains(&node);
-                if !(is_stopped && label.is_down) {
-                    hosts.add(format!("{} {}", label.text, calls.describe()), port);
-                }
+                let calls = HostSymptoms::of(graph, node, &faulty);
+                let is_absent = label.is_down && !self.reporting.contains(&node);
+                let words = match calls.incoming {
+                    // A host that refuses connections and sends nothing has a stopped process, and no network fault.
+                    Some(ProbeResult::Refused) if is_absent => continue,
+                    Some(ProbeResult::Unreachable) if is_absent => {
+                        "cannot be called, and may be switched off"
+                    }
+                    _ => calls.describe(),
+                };
+                hosts.add(format!("{} {words}", label.text), port);
             }
 
             let is_running = |node| self.reporting.contains(&node) || graph.has_working_link(node);
@@ -157,12 +161,12 @@ impl LinkDiagnosis {
 
 /// The failures of the calls to a faulty host and from it. Each is the mildest among its links, because congestion makes
 /// some probes look worse than their cause.
-struct FailedCalls {
+struct HostSymptoms {
     incoming: Option<ProbeResult>,
     outgoing: Option<ProbeResult>,
 }
 
-impl FailedCalls {
+impl HostSymptoms {
     /// Collects the failures of `node` with hosts that are not `faulty` themselves. If there are none, its witnesses count.
     fn of(graph: &LinkGraph, node: NodeId, faulty: &BTreeSet<NodeId>) -> Self {
         let mut others = graph.witnesses(node);

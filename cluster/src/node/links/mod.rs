@@ -1,7 +1,7 @@
 //! What this node knows about the links between nodes: the results of its probes, and the reports of its peers (INV-GRAY).
 //!
-//! The state is only in memory and expires within seconds. Each node reports only its own probes, so a node cannot speak
-//! for another one. `membership::prober` sends the probes, `graph` attributes failed links to hosts, and `diagnosis` draws
+//! The state is only in memory and expires within seconds. Each node reports only its own probes.
+//! `membership::prober` sends the probes, `graph` attributes failed links to hosts, and `diagnosis` draws
 //! the conclusions.
 
 mod diagnosis;
@@ -73,7 +73,17 @@ struct OwnProbes {
 #[derive(Debug)]
 struct ReceivedReport {
     report: v1::LinkReport,
+    source: ReportSource,
     received_at: Instant,
+}
+
+/// The message in which a report has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReportSource {
+    /// Another node's probe of this node.
+    Request,
+    /// The response to a probe of this node.
+    Response,
 }
 
 impl Links {
@@ -113,14 +123,25 @@ impl Links {
     }
 
     /// Replaces the report of another node. Ignores a node that is no member.
-    pub(crate) fn record_report(&self, mut report: v1::LinkReport) {
+    ///
+    /// Only a response shows its sender, by the address that this node has called. A request can name any node, so it does
+    /// not replace a recent response.
+    pub(crate) fn record_report(&self, mut report: v1::LinkReport, source: ReportSource) {
         let node = NodeId(report.node_id);
         if node == self.control.node_id() || self.control.read().node(node).is_none() {
             return;
         }
         report.links = report.links.iter().copied().take(REPORTED_LINKS_MAX).collect();
         report.favored_node_ids = report.favored_node_ids.iter().copied().take(NAMED_NODES_MAX).collect();
-        self.lock().reports.insert(node, ReceivedReport { report, received_at: Instant::now() });
+
+        let mut table = self.lock();
+        let has_recent_response = table.reports.get(&node).is_some_and(|earlier| {
+            earlier.source == ReportSource::Response
+                && earlier.received_at.elapsed() < self.tuning.probe_interval() * 3 / 2
+        });
+        if source == ReportSource::Response || !has_recent_response {
+            table.reports.insert(node, ReceivedReport { report, source, received_at: Instant::now() });
+        }
     }
 
     /// Returns this node's report for its peers. `incarnation` is the one under which this process is registered.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Multiple of the limit that consecutive slow syncs must take together. A single stall is usually shorter.
+/// Multiple of the limit that consecutive slow syncs must take together. A single one must take twice as long.
 const SLOW_FACTOR: u32 = 5;
 /// Multiple of the limit after which a sync no longer shows the state of the disk. An idle node does not sync.
 const VALID_FACTOR: u32 = 20;
@@ -36,7 +36,8 @@ impl SyncTimes {
             self.ended.iter().filter(|(ended_at, _)| now.duration_since(*ended_at) < limit * VALID_FACTOR);
         let slow =
             recent.map(|(_, duration)| *duration).take_while(|duration| *duration > limit).chain(in_progress);
-        if slow.clone().sum::<Duration>() < limit * SLOW_FACTOR {
+        let factor = if slow.clone().count() > 1 { SLOW_FACTOR } else { 2 * SLOW_FACTOR };
+        if slow.clone().sum::<Duration>() < limit * factor {
             return None;
         }
         slow.max()
@@ -54,12 +55,13 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut times = SyncTimes::default();
         times.start(at(0));
-        times.end(at(3));
-        assert_eq!(times.slow_duration(limit, at(3)), None);
-        times.start(at(4));
-        assert_eq!(times.slow_duration(limit, at(6)), Some(limit * 3), "the sync in progress counts");
+        assert_eq!(times.slow_duration(limit, at(10)), Some(limit * 10), "a disk that hangs");
+        times.end(at(6));
+        assert_eq!(times.slow_duration(limit, at(6)), None);
+        times.start(at(6));
+        assert_eq!(times.slow_duration(limit, at(8)), Some(limit * 6), "the sync in progress counts");
         times.end(at(8));
-        assert_eq!(times.slow_duration(limit, at(9)), Some(limit * 4));
+        assert_eq!(times.slow_duration(limit, at(9)), Some(limit * 6));
         assert_eq!(times.slow_duration(limit, at(30)), None);
         times.start(at(9));
         times.end(at(9));

@@ -39,6 +39,8 @@ struct LateNode {
     node: NodeId,
     incarnation: Incarnation,
     silence: Duration,
+    /// Whether the node has announced its end, which explains the silence.
+    is_stopping: bool,
 }
 
 impl SilentNodes {
@@ -97,14 +99,14 @@ impl SilentNodes {
         };
         let responding_nodes: Vec<NodeId> =
             late_nodes.iter().filter(|late| is_responding(late)).map(|late| late.node).collect();
-        let is_leader_unusable = diagnosis.is_unusable(self.control.node_id());
-        let doubts_all = is_leader_unusable || responding_nodes.len() >= RESPONDING_NODES_MIN;
+        let has_own_fault = diagnosis.has_network_fault(self.control.node_id());
+        let doubts_all = has_own_fault || responding_nodes.len() >= RESPONDING_NODES_MIN;
 
         late_nodes.retain(|late| {
             let is_doubted =
                 !diagnosis.is_unusable(late.node) && (doubts_all || responding_nodes.contains(&late.node));
-            let is_spared = is_doubted && (is_leader_unusable || late.silence <= timeout * SPARED_TIMEOUTS);
-            late.silence > timeout && !is_spared
+            let is_spared = is_doubted && (has_own_fault || late.silence <= timeout * SPARED_TIMEOUTS);
+            late.silence > timeout && (late.is_stopping || !is_spared)
         });
         late_nodes
     }
@@ -120,7 +122,7 @@ impl SilentNodes {
             self.failure_detector.observe(node, incarnation, now);
             let silence = self.failure_detector.time_since_heartbeat(node, incarnation, now);
             if silence > late_after {
-                late_nodes.push(LateNode { node, incarnation, silence });
+                late_nodes.push(LateNode { node, incarnation, silence, is_stopping: record.is_stopping });
             }
         }
         late_nodes
