@@ -11,16 +11,17 @@ use hearth_seeds::assert_all_found;
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
-    ("OldFolderAccepted", 7),
-    ("RestartedNodeReady", 15),
+    ("OldFolderAccepted", 23),
+    ("RestartedNodeReady", 19),
+    ("LeaseReadAfterPause", 21),
     ("NonSeedForms", 38),
     ("CallingMembersIgnored", 22),
     ("OlderClusterIgnored", 6),
     ("NamesakeRemoved", 18),
     ("StrangerTakesPrecedence", 2),
     ("StrangerJoined", 2),
-    ("StrangerFollowed", 10),
-    ("CallNotMarked", 10),
+    ("StrangerFollowed", 26),
+    ("CallNotMarked", 26),
     ("CausesDropped", 2),
 ];
 /// The bugs that only a special history shows, each with the flag of that history and a seed.
@@ -34,7 +35,7 @@ const SPECIAL_HISTORIES: &[(&str, &str, u64)] = &[
     ("UnusableLeaderKept", "--gray", 0),
     ("OldConnectionTrusted", "--gray", 2),
     ("ProbesAreSmall", "--gray", 3),
-    ("UnusableNodeFollowed", "--gray", 6),
+    ("UnusableNodeFollowed", "--gray", 14),
 ];
 
 fn find_violation(bug: impl Debug) -> Option<String> {

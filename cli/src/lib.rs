@@ -15,6 +15,7 @@ mod output;
 #[cfg(test)]
 mod reference_tests;
 
+use std::io::IsTerminal;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -63,7 +64,11 @@ fn start_logging() {
         // Commands report the failures of nodes themselves, if these affect the result.
         Err(_) => EnvFilter::new(format!("warn,{NODE_HEALTH_TARGET}=off")),
     };
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_ansi(std::io::stderr().is_terminal())
+        .with_writer(std::io::stderr)
+        .init();
 }
 
 fn print_completion_script(shell: Shell) {

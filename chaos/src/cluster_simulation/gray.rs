@@ -111,7 +111,8 @@ impl GrayHistory<'_, '_> {
             }
         }
 
-        self.pass_time(CONTAINMENT_MS)?;
+        // A node stays ready for ten seconds after the loss of the majority.
+        self.pass_time(CONTAINMENT_MS + STABLE_MS)?;
         for machine in &world.machines[DIRECTORY_NODES..] {
             let reason = machine.cluster().ok_or("a node has stopped")?.not_ready_reason();
             if let Some(reason) = reason {

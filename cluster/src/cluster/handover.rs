@@ -51,19 +51,25 @@ fn awaits_successor(node: &NodeParts, group: &Group) -> bool {
     if !members.voters.contains(&own_id) || group.stopped().is_some() {
         return false;
     }
+    // Without a leader no vote can move. A state that is merely behind does not show that the others have left.
+    let contact_timeout = Duration::from_millis(node.tuning.election_ms.end) * ANNOUNCEMENT_ELECTIONS;
+    let is_stale = group.own_staleness().is_none_or(|age| age > contact_timeout);
+    if is_stale && members.voters.iter().any(|voter| node.peers.is_unreachable(*voter)) {
+        return false;
+    }
     let is_leader = group.leading_term().is_some();
 
     let control = node.control.read();
     let is_successor = |member: &NodeId| *member != own_id && control.node(*member).is_some_and(may_vote);
     // A new learner needs a copy of the directory, so the node waits for one only if the group would otherwise stop.
-    let awaits_learner =
-        !has_majority(&control, &members.voters) && has_future_voter(&control, &members.voters);
+    let keeps_majority = has_majority(&control, &members.voters);
+    let awaits_learner = !keeps_majority && has_future_voter(&control, &members.voters);
     planted_bug!(NewLearnerNotAwaited => let awaits_learner = false);
     // During a change, the group needs a majority of the old voters too.
     members.joint
         || awaits_learner
         || members.learners.iter().any(is_successor)
-        || (is_leader && members.voters.iter().any(is_successor))
+        || (is_leader && keeps_majority && members.voters.iter().any(is_successor))
 }
 
 /// Whether most `voters` run and have not announced their end.

@@ -174,11 +174,11 @@ pub(super) const FOREIGN_CALLER: FindingKind = FindingKind {
 
 pub(super) const SEEDS_LOST: FindingKind = FindingKind {
     code: "seeds_lost",
-    check: "clusters",
+    check: "join",
     is_error: false,
     scope: FindingScope::Node,
     title: "No seed is a running member, so new hosts cannot join",
-    fix: "set `--join` to a DNS name that always resolves to running nodes, also in the template for new hosts",
+    fix: "set `--join` to a DNS name, and keep its records up to date, so that it resolves to running nodes",
 };
 
 pub(super) const SYNCS_SLOW: FindingKind = FindingKind {

@@ -12,7 +12,7 @@ use crate::node::NodeNetwork;
 /// The nftables table in each namespace that drops packets.
 const TABLE: &str = "hearth";
 /// Number of networks that one process can have at the same time.
-const NETWORKS_PER_PROCESS: u32 = 8;
+const NETWORKS_PER_PROCESS: u32 = 32;
 /// The last byte of the bridge's address, and of the first node's address.
 const BRIDGE_HOST: u8 = 1;
 const FIRST_NODE_HOST: u8 = 10;

@@ -20,7 +20,7 @@ const PROMPT_BLOCKS: usize = 256;
 const BLOCK_BYTES: usize = 512;
 /// Deadline of an engine's calls.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-const ROUND_PAUSE: Duration = Duration::from_millis(300);
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
 /// Elections per group that a fault and its end may cause. A transfer is one, and a split vote another.
 const ELECTIONS_MAX: u64 = 3;
 
@@ -39,10 +39,12 @@ pub(super) enum Role {
 pub(super) struct Cell(pub(super) Role, pub(super) GrayFault, pub(super) Ports);
 
 /// Times from the start of the fault.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 pub(super) struct CellTimes {
     /// The end of the last round in which the healthy hosts did not share; zero if there was none.
     pub(super) outage: Duration,
+    /// Why that round has failed.
+    pub(super) last_failure: String,
     /// The first run of `hearth doctor` that has named the host.
     pub(super) diagnosis: Duration,
 }
@@ -133,7 +135,7 @@ impl Cell {
         let needs_diagnosis = !(role == Role::StorageNode && fault == GrayFault::SlowSyncs);
         let must_lose_roles = ports != Ports::Data && fault != GrayFault::CutLink;
 
-        let mut times = CellTimes { outage: Duration::ZERO, diagnosis: Duration::ZERO };
+        let mut times = CellTimes::default();
         let mut state = String::new();
         while started.elapsed() < TIMEOUT {
             let observer = healthy[1];
@@ -142,13 +144,16 @@ impl Cell {
             match run.share(healthy).await {
                 Ok(()) if is_contained => return Ok(times),
                 Ok(()) => {}
-                Err(error) => (times.outage, state) = (started.elapsed(), format!("{error:#}")),
+                Err(error) => (times.outage, times.last_failure) = (started.elapsed(), format!("{error:#}")),
             }
             // Doctor waits for a silent host, so it runs only once a node has something to report.
             let seen_at = started.elapsed();
-            if !is_diagnosed && run.has_finding(observer, victim).await {
+            if !is_diagnosed && run.has_finding(observer, victim, fault).await {
                 let (_, text) = run.hosts.doctor(observer).await?;
-                if text.contains(&expected) {
+                // A cut link also stops the reports, so the node that doctor quotes may know only one direction.
+                if text.contains(&expected)
+                    || (fault == GrayFault::CutLink && text.contains(&fault.diagnosis(peer, victim, ports)))
+                {
                     ensure_no_other_host_is_blamed(&text, victim)?;
                     times.diagnosis = seen_at;
                 }
@@ -248,14 +253,15 @@ impl CellRun {
         Ok(leads || (node.voter && node.state() == v1::NodeState::Up) || self.followed() == Some(host))
     }
 
-    /// Whether `observer` reports a fault of the network, or `victim` reports slow syncs.
-    async fn has_finding(&self, observer: usize, victim: usize) -> bool {
-        let has = async |host, check: &str| {
-            let status = tokio::time::timeout(ROUND_PAUSE, self.hosts.cluster.status(host)).await;
-            let Ok(Ok(status)) = status else { return false };
-            status.findings.iter().any(|finding| finding.check == check || finding.code == check)
+    /// Whether the status of a node has the finding for `fault`.
+    async fn has_finding(&self, observer: usize, victim: usize, fault: GrayFault) -> bool {
+        let (host, code) = match fault {
+            GrayFault::SlowSyncs => (victim, "syncs_slow"),
+            GrayFault::CutLink => (observer, "link_failed"),
+            _ => (observer, "network_fault"),
         };
-        has(observer, "network").await || has(victim, "syncs_slow").await
+        let status = self.hosts.cluster.status(host).await;
+        status.is_ok_and(|status| status.findings.iter().any(|finding| finding.code == code))
     }
 
     fn new_prompt(&mut self) -> Chain {
@@ -325,8 +331,15 @@ impl CellRun {
         Ok(())
     }
 
+    /// Loads a prompt once the node of `host` lists it. A follower applies a commit a little later than the leader.
     async fn load(&self, host: usize, prompt: Chain) -> anyhow::Result<()> {
         let get = self.hosts.on_engine(host, |engine| async move {
+            let deadline = Instant::now() + CALL_TIMEOUT;
+            while engine.locate(&prompt, Some(CALL_TIMEOUT)).await.held_prefix() < prompt.len()
+                && Instant::now() < deadline
+            {
+                tokio::time::sleep(ROUND_PAUSE / 10).await;
+            }
             get_all(&engine, &prompt, BLOCK_BYTES, CALL_TIMEOUT).await
         });
         let misses = get.await?.misses;

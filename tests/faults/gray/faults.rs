@@ -94,8 +94,6 @@ impl GrayFault {
         let words = match self {
             Self::NoIncoming => "cannot be called",
             Self::NoOutgoing => "cannot call other nodes",
-            // Only the control port has old connections that show the difference.
-            Self::NoNewConnections if ports == Ports::Data => "cannot be called",
             Self::NoNewConnections => return format!("{} cannot be called", label(victim)),
             Self::SmallMtu => "loses large packets",
             Self::SlowLink => "has a slow link",

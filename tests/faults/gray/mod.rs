@@ -9,10 +9,10 @@ mod hosts;
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use hearth_harness::{PartitionSupport, detect_partition_support};
 
-use self::cell::{Cell, Role};
+use self::cell::{Cell, CellTimes, Role};
 use self::faults::{GrayFault, Ports};
 use crate::MACHINE_LOCK;
 
@@ -33,17 +33,17 @@ fn has_namespaces() -> bool {
 async fn run_cells(cells: &[Cell], concurrent_count: usize) -> Duration {
     let mut longest_outage = Duration::ZERO;
     let mut failed_cells = Vec::new();
-    for batch in cells.chunks(concurrent_count) {
-        for (cell, result) in batch.iter().zip(join_all(batch.iter().map(|cell| cell.run())).await) {
-            match result {
-                Ok(times) => {
-                    eprintln!("{cell:?}: outage {:.1?}, diagnosis {:.1?}", times.outage, times.diagnosis);
-                    longest_outage = longest_outage.max(times.outage);
-                }
-                Err(error) => {
-                    eprintln!("FAILED {cell:?}: {error:#}");
-                    failed_cells.push(cell);
-                }
+    let runs = stream::iter(cells).map(async |cell| (cell, cell.run().await));
+    let mut runs = runs.buffer_unordered(concurrent_count);
+    while let Some((cell, result)) = runs.next().await {
+        match result {
+            Ok(CellTimes { outage, last_failure, diagnosis }) => {
+                eprintln!("{cell:?}: diagnosis {diagnosis:.1?}, outage {outage:.1?} {last_failure}");
+                longest_outage = longest_outage.max(outage);
+            }
+            Err(error) => {
+                eprintln!("FAILED {cell:?}: {error:#}");
+                failed_cells.push(cell);
             }
         }
     }
@@ -81,7 +81,7 @@ async fn the_copies_for_a_load_use_enough_connections_to_fill_the_link() {
     }
 }
 
-/// `HEARTH_GRAY_CELLS` selects the cells whose names contain all of its words, such as `Router SmallMtu`.
+/// `GRAY_CELLS` selects the cells whose names contain all of its words, such as `Router SmallMtu`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, which `make test-gray` runs"]
 async fn measure_the_outage_for_each_role_and_fault() {
@@ -94,7 +94,7 @@ async fn measure_the_outage_for_each_role_and_fault() {
         }
         cells.extend([GrayFault::Pause, GrayFault::SlowSyncs].map(|fault| Cell(role, fault, Ports::Both)));
     }
-    let words = std::env::var("HEARTH_GRAY_CELLS").unwrap_or_default();
+    let words = std::env::var("GRAY_CELLS").unwrap_or_default();
     cells.retain(|cell| words.split_whitespace().all(|word| format!("{cell:?}").contains(word)));
     assert!(!cells.is_empty(), "no cell matches {words:?}");
 

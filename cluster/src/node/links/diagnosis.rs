@@ -46,10 +46,12 @@ pub struct NetworkProblems {
     pub links: Vec<String>,
 }
 
-/// How a node is shown, and whether the cluster lists it as down.
+/// How a node is shown.
 pub(super) struct NodeLabel {
     pub(super) text: String,
-    pub(super) is_down: bool,
+    /// Whether missing reports suggest that the node does not run: it is a directory node, or is down. Other nodes report
+    /// only when they can be called.
+    pub(super) should_report: bool,
 }
 
 impl LinkDiagnosis {
@@ -133,7 +135,7 @@ impl LinkDiagnosis {
             for &node in &faulty {
                 let label = label_of(node);
                 let calls = HostSymptoms::of(graph, node, &faulty);
-                let is_absent = label.is_down && !self.reporting.contains(&node);
+                let is_absent = label.should_report && !self.reporting.contains(&node);
                 let words = match calls.incoming {
                     // A host that refuses connections and sends nothing has a stopped process, and no network fault.
                     Some(ProbeResult::Refused) if is_absent => continue,

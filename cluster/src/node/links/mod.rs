@@ -9,7 +9,7 @@ mod graph;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -65,7 +65,7 @@ struct LinkTable {
 struct OwnProbes {
     /// See [`boot_tag`].
     boot_tag: u32,
-    /// Its result is the mildest of `latest_results`.
+    /// Its result is the median of `latest_results`, because a probe during the end of a fault shows a wrong cause.
     streak: ProbeStreak,
     latest_results: [ProbeResult; 3],
 }
@@ -111,7 +111,10 @@ impl Links {
         {
             latest_results[1..].copy_from_slice(&earlier.latest_results[..2]);
             streak.first_at = earlier.streak.first_at;
-            streak.result = latest_results.into_iter().fold(result, Ord::max);
+            streak.last_at = started_at.max(earlier.streak.last_at);
+            let mut sorted_results = latest_results;
+            sorted_results.sort_unstable();
+            streak.result = sorted_results[1];
         }
         table.probes.insert(key, OwnProbes { boot_tag, streak, latest_results });
     }
@@ -191,8 +194,16 @@ impl Links {
         let control = self.control.read();
         diagnosis.problems(|node| NodeLabel {
             text: format!("{} (node {node})", control.node(node).map_or("", |record| &record.name)),
-            is_down: control.serving_incarnation(node).is_none(),
+            should_report: control.has_member(node) || control.serving_incarnation(node).is_none(),
         })
+    }
+
+    /// The nodes whose report has just arrived. A node that has crashed leaves this set before its failures are confirmed.
+    pub(crate) fn running_nodes(&self) -> BTreeSet<NodeId> {
+        let age_max = self.tuning.probe_interval() * 3 / 2;
+        let table = self.lock();
+        let recent = table.reports.iter().filter(|(_, received)| received.received_at.elapsed() < age_max);
+        recent.map(|(node, _)| *node).collect()
     }
 
     /// Whether `incarnation` of a node has exchanged a probe with this node or another one since `since`.

@@ -49,8 +49,8 @@ fn successors(diagnosis: &LinkDiagnosis) -> Vec<u64> {
     diagnosis.leader_change(LEADER).successors.iter().map(|node| node.0).collect()
 }
 
-fn problems(diagnosis: &LinkDiagnosis, is_down: bool) -> NetworkProblems {
-    diagnosis.problems(|node| NodeLabel { text: format!("n{node}"), is_down })
+fn problems(diagnosis: &LinkDiagnosis, should_report: bool) -> NetworkProblems {
+    diagnosis.problems(|node| NodeLabel { text: format!("n{node}"), should_report })
 }
 
 fn is_link(caller: u64, target: u64, ends: [u64; 2]) -> bool {

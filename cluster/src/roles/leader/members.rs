@@ -12,7 +12,7 @@ use super::voters::{MembershipStep, MembershipView, VoterCandidate};
 use crate::config::Tuning;
 use crate::membership::DownNodes;
 use crate::node::{ControlState, LeaderChange, LinkDiagnosis, Links, LocalGroups, NodeParts, removal_risk};
-use crate::raft::{Group, GroupError};
+use crate::raft::{Group, GroupError, Peers};
 use crate::state::{PENDING_NODES_MAX, is_pending, is_retired, is_serving};
 
 /// How long a node may take to register after it was admitted. Until then it is listed as down, so it gets the time that
@@ -28,6 +28,7 @@ pub(super) struct MemberChanges {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     links: Arc<Links>,
+    peers: Peers,
     down_nodes: DownNodes,
 }
 
@@ -38,6 +39,7 @@ impl MemberChanges {
             control: parts.control.clone(),
             groups: parts.groups.clone(),
             links: parts.links.clone(),
+            peers: parts.peers.clone(),
             down_nodes: DownNodes::default(),
         }
     }
@@ -112,11 +114,16 @@ impl MemberChanges {
             is_caught_up: |node| group.is_caught_up(node),
         };
         let Some(step) = view.next_step() else { return };
-        if let MembershipStep::TransferLeadership(successor) = step
-            && successors.contains(&successor)
-        {
-            tracing::warn!(group = %group.id(), %successor, "other nodes cannot use this leader; run `hearth doctor`");
-            self.links.record_favored(&favored);
+        if let MembershipStep::TransferLeadership(successor) = step {
+            if successors.contains(&successor) {
+                tracing::warn!(group = %group.id(), %successor, "other nodes cannot use this leader; run `hearth doctor`");
+                self.links.record_favored(&favored);
+            } else if diagnosis.doubtful_link_count(successor) == 0
+                && !self.accepts_connection(successor).await
+            {
+                // The next step prefers another voter, if there is one.
+                return;
+            }
         }
 
         match tokio::time::timeout(MEMBER_CHANGE_LIMIT, take_step(group, &step)).await {
@@ -131,6 +138,19 @@ impl MemberChanges {
             let tick = Duration::from_millis(self.tuning.leader_tick_ms);
             tokio::time::timeout(tick, group.leader_changed(Some(own_id))).await.ok();
         }
+    }
+
+    /// Whether a node accepts a new connection now. Its latest probe may be older than a new firewall rule. A failure counts
+    /// as a failed probe.
+    async fn accepts_connection(&self, node: NodeId) -> bool {
+        let started_at = Instant::now();
+        let timeout = Duration::from_millis(self.tuning.election_ms.end);
+        if let Ok(Some(_)) = tokio::time::timeout(timeout, self.peers.connect_anew(node)).await {
+            return true;
+        }
+        let record = self.control.read().node(node).cloned().unwrap_or_default();
+        self.links.record_probe(v1::LinkPort::Control, &record, v1::ProbeResult::Unreachable, started_at);
+        false
     }
 
     /// Whether a directory node has announced its end and is still listed as up.
@@ -156,6 +176,7 @@ impl MemberChanges {
             directory_voters.extend(set.groups.iter().flat_map(|other| other.membership().voters));
         }
 
+        let running_nodes = self.links.running_nodes();
         let control = self.control.read();
         let directory_nodes = control.members();
         let mut candidates = Vec::new();
@@ -177,6 +198,7 @@ impl MemberChanges {
                 absent: node.is_stopping || down_for > absent_after,
                 // Only a transfer replaces an unusable leader, because an election could choose a worse one.
                 unusable: serving && id != self.control.node_id() && diagnosis.is_unusable(id),
+                is_running: running_nodes.contains(&id),
                 doubtful_link_count: diagnosis.doubtful_link_count(id),
                 lost: down_for > lost_after,
             });

@@ -131,8 +131,9 @@ impl SilentNodes {
     /// Returns the router if its network is faulty and no learner can take its vote. The role goes to the voter that has been up
     /// longest, so it then moves only if the node has to register again.
     fn find_stuck_router(&self, diagnosis: &LinkDiagnosis) -> Option<(NodeId, Incarnation)> {
+        let running_nodes = self.links.running_nodes();
         let control = self.control.read();
-        let router = control.router()?;
+        let router = control.router().filter(|router| running_nodes.contains(&NodeId(router.node_id)))?;
         let router_id = NodeId(router.node_id);
         if !diagnosis.has_network_fault(router_id) || diagnosis.is_unusable(self.control.node_id()) {
             return None;

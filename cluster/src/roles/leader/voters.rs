@@ -29,6 +29,9 @@ pub(super) struct VoterCandidate {
     pub(super) absent: bool,
     /// Whether the node is up, but other nodes cannot use it (INV-GRAY).
     pub(super) unusable: bool,
+    /// Whether the node has just exchanged a probe with the leader. An unusable node that has not may have crashed, and
+    /// then keeps its vote until it is absent.
+    pub(super) is_running: bool,
     /// Number of nodes with which the node's latest probe has failed.
     pub(super) doubtful_link_count: usize,
     /// Whether the node has been down for so long that another node should be a member in its place.
@@ -60,7 +63,7 @@ impl VoterCandidate {
         } else if self.absent {
             planted_bug!(AbsentVoterKept => return None);
             Some(Disqualification::Absent)
-        } else if self.unusable {
+        } else if self.unusable && self.is_running {
             Some(Disqualification::Unusable)
         } else if self.draining {
             Some(Disqualification::Draining)
@@ -526,6 +529,8 @@ mod tests {
     fn an_unusable_node_gets_no_role_and_loses_its_vote() {
         let mut nodes: Vec<_> = (1..=5).map(|node| up(node, "")).collect();
         (nodes[1].unusable, nodes[3].unusable) = (true, true);
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), None, "a node that has crashed may return");
+        nodes[1].is_running = true;
         assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), change(Some(5), Some(2)));
         assert_eq!(step(&nodes[..4], &[1, 2, 3], &[4]), None);
         nodes[0].absent = true;

@@ -113,6 +113,7 @@ pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
 pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     let linearizable = freshness::Kind::Linearizable(v1::Linearizable {});
     v1::LookupBlocksRequest {
+        is_local_only: false,
         runs: Vec::new(),
         preferred_node_id: 0,
         put_bytes: 0,
