@@ -15,7 +15,7 @@ const KNOWN_SEEDS: &[(&str, u64)] = &[
     ("RestartedNodeReady", 19),
     ("LeaseReadAfterPause", 21),
     ("NonSeedForms", 38),
-    ("CallingMembersIgnored", 22),
+    ("CallingMembersIgnored", 62),
     ("OlderClusterIgnored", 6),
     ("NamesakeRemoved", 18),
     ("StrangerTakesPrecedence", 2),

@@ -111,13 +111,11 @@ impl GrayHistory<'_, '_> {
             }
         }
 
-        // A node stays ready for ten seconds after the loss of the majority.
-        self.pass_time(CONTAINMENT_MS + STABLE_MS)?;
-        for machine in &world.machines[DIRECTORY_NODES..] {
-            let reason = machine.cluster().ok_or("a node has stopped")?.not_ready_reason();
-            if let Some(reason) = reason {
-                return Err(format!("INV-RECOVER: {} is not ready: {reason}", machine.name));
-            }
+        self.pass_time(CONTAINMENT_MS)?;
+        let written_index = self.directory_index();
+        self.pass_time(STABLE_MS)?;
+        if self.directory_index() == written_index {
+            return Err("INV-RECOVER: the remaining nodes accept no write".into());
         }
         Ok(())
     }

@@ -167,6 +167,29 @@ impl Cell {
     }
 }
 
+/// The control of the matrix: healthy hosts share prompts for `duration` while eight threads for each processor spin. Fails
+/// if a group elects a leader, or a node reports a fault of the network.
+pub(super) async fn run_under_cpu_load(duration: Duration) -> anyhow::Result<()> {
+    let mut run = CellRun { hosts: Hosts::start(HOST_COUNT, "256MiB").await?, prompt_count: 0 };
+    let all: Vec<usize> = (0..HOST_COUNT).collect();
+    run.wait_shared(&all).await?;
+    let terms_before = run.terms(0).await?;
+
+    let end = Instant::now() + duration;
+    for _ in 0..8 * std::thread::available_parallelism()?.get() {
+        std::thread::spawn(move || while Instant::now() < end {});
+    }
+    while Instant::now() < end {
+        run.wait_shared(&all).await?;
+        let findings = run.hosts.cluster.status(0).await?.findings;
+        ensure!(findings.iter().all(|finding| finding.check != "network"), "{findings:?}");
+        tokio::time::sleep(ROUND_PAUSE).await;
+    }
+    let terms = run.terms(0).await?;
+    ensure!(terms == terms_before, "the terms have changed from {terms_before:?} to {terms:?}");
+    Ok(())
+}
+
 fn ensure_no_other_host_is_blamed(doctor_output: &str, victim: usize) -> anyhow::Result<()> {
     for host in (0..HOST_COUNT).filter(|host| *host != victim) {
         for verdict in [

@@ -70,7 +70,7 @@ impl GrayFault {
             Self::NoIncoming => drop_packets(hosts, victim, &[to_ports], &[])?,
             Self::NoOutgoing => drop_packets(hosts, victim, &[], &[to_ports])?,
             Self::NoNewConnections => {
-                drop_packets(hosts, victim, &[format!("{to_ports} tcp flags & (syn | ack) == syn")], &[])?
+                drop_packets(hosts, victim, &[format!("{to_ports} tcp flags & (syn | ack) == syn")], &[])?;
             }
             Self::SmallMtu => {
                 let large = with_both_ends("meta length > 1400");

@@ -69,7 +69,7 @@ async fn fetch_and_get(rank: Client, blocks: Chain) -> usize {
     let buffers = (0..blocks.len()).map(|index| (index, BlockBuf::in_place())).collect();
     let mut hit_count = 0;
     let get = rank.get(&lookup, buffers, options, |_, result| {
-        hit_count += usize::from(matches!(result, GetResult::Hit(_)))
+        hit_count += usize::from(matches!(result, GetResult::Hit(_)));
     });
     get.await.expect("the request is well formed");
     hit_count

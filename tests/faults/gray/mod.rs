@@ -115,3 +115,11 @@ async fn measure_a_load_of_eight_ranks_against_the_link() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "a measurement, which `make test-gray` runs"]
+async fn measure_that_full_cpu_load_causes_no_election() {
+    let _machine = MACHINE_LOCK.lock().await;
+    assert!(has_namespaces());
+    cell::run_under_cpu_load(Duration::from_secs(60)).await.expect("a healthy cluster keeps its leaders");
+}

@@ -91,6 +91,10 @@ impl PortProtocol for ControlPort {
         ClusterClient::new(connection.channel.clone()).probe_link(request).await.is_ok()
     }
 
+    async fn refresh(&self, connection: &mut ControlConnection) -> bool {
+        self.exchange_reports(connection.channel.clone(), connection.target).await.is_ok()
+    }
+
     async fn responds_on_old_connection(&self, node: &v1::NodeRecord) -> bool {
         let target = NodeId(node.node_id);
         let Some(channel) = self.peers.existing_channel(target) else { return false };

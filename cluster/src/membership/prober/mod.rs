@@ -8,14 +8,14 @@ mod control_port;
 mod probe;
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use hearth_proto::v1::LinkPort;
+use hearth_proto::v1::{LinkPort, ProbeResult};
 use hearth_proto::{NodeId, v1};
 use tonic::Status;
 
@@ -41,6 +41,8 @@ pub(crate) struct Prober {
     control: Arc<ControlState>,
     links: Arc<Links>,
     control_port: ControlPort,
+    /// Whether a working connection is kept for the next probe. A TLS handshake costs each end up to 6 ms of CPU time.
+    keeps_connections: bool,
     /// Number of probes that this node has received.
     received_count: AtomicU64,
 }
@@ -61,6 +63,7 @@ impl Prober {
             control: parts.control.clone(),
             links: parts.links.clone(),
             control_port: ControlPort::new(parts, registration),
+            keeps_connections: parts.config.tls.is_some(),
             received_count: AtomicU64::new(0),
         }
     }
@@ -85,25 +88,41 @@ impl Prober {
         let mut rounds = ProbeRounds { port, position, received_count: 0 };
         let mut probes = FuturesUnordered::new();
         let mut probed_nodes = BTreeSet::new();
+        // Each connection with the end of its latest probe.
+        let mut kept_connections = BTreeMap::new();
+        let idle_max = self.tuning.probe_interval() * (DATA_PORT_INTERVALS + 1);
         loop {
             tokio::select! {
                 biased;
-                Some(node) = probes.next() => {
+                Some((node, connection)) = probes.next() => {
                     probed_nodes.remove(&node);
+                    if let Some(connection) = connection && self.keeps_connections {
+                        kept_connections.insert(node, (connection, Instant::now()));
+                    }
                 }
                 _ = ticks.tick() => {
                     for target in self.choose_targets(&mut rounds) {
-                        if probed_nodes.insert(NodeId(target.node_id)) {
-                            probes.push(self.probe(port, protocol, target));
+                        let node = NodeId(target.node_id);
+                        if probed_nodes.insert(node) {
+                            let connection = kept_connections.remove(&node).map(|(connection, _)| connection);
+                            probes.push(self.probe(port, protocol, target, connection));
                         }
                     }
+                    kept_connections.retain(|_, (_, used_at)| used_at.elapsed() < idle_max);
                 }
             }
         }
     }
 
-    /// Probes one node, records the result, and returns the node's id.
-    async fn probe(&self, port: LinkPort, protocol: &impl PortProtocol, target: v1::NodeRecord) -> NodeId {
+    /// Probes one node and records the result. `kept` is the connection of the previous probe. Returns the node's id, and the
+    /// connection if the link works.
+    async fn probe<P: PortProtocol>(
+        &self,
+        port: LinkPort,
+        protocol: &P,
+        target: v1::NodeRecord,
+        kept: Option<P::Connection>,
+    ) -> (NodeId, Option<P::Connection>) {
         let node = NodeId(target.node_id);
         let started_at = Instant::now();
         let has_failed = self.links.latest_probe(port, node).is_some_and(|(_, is_working)| !is_working);
@@ -114,13 +133,20 @@ impl Prober {
             timeout: self.tuning.probe_timeout(),
             is_thorough: has_failed,
         };
-        if let Some(result) = probe.run().await {
-            if result != v1::ProbeResult::Working {
-                tracing::debug!(%node, ?port, ?result, "a probe failed");
-            }
-            self.links.record_probe(port, &target, result, started_at);
+        if let Some(mut connection) = kept
+            && probe.confirm(&mut connection).await
+        {
+            self.links.record_probe(port, &target, ProbeResult::Working, started_at);
+            return (node, Some(connection));
         }
-        node
+
+        let Some((result, connection)) = probe.run().await else { return (node, None) };
+        self.links.record_probe(port, &target, result, started_at);
+        if result != ProbeResult::Working {
+            tracing::debug!(%node, ?port, ?result, "a probe failed");
+            return (node, None);
+        }
+        (node, connection)
     }
 
     /// Returns the nodes to probe in the next round. The list may name a node twice.

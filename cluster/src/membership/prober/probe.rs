@@ -31,6 +31,11 @@ pub trait PortProtocol: Send + Sync {
     fn send(&self, connection: &mut Self::Connection, size_bytes: usize)
     -> impl Future<Output = bool> + Send;
 
+    /// Repeats what [`Self::connect`] has exchanged with the node, and returns whether the node has responded.
+    fn refresh(&self, _connection: &mut Self::Connection) -> impl Future<Output = bool> + Send {
+        async { true }
+    }
+
     /// Whether `node` responds on a connection that this node has opened earlier.
     fn responds_on_old_connection(&self, _node: &v1::NodeRecord) -> impl Future<Output = bool> + Send {
         async { false }
@@ -60,8 +65,22 @@ pub(super) struct Probe<'a, P> {
 }
 
 impl<P: PortProtocol> Probe<'_, P> {
-    /// Runs the probe, which takes at most two timeouts. Returns `None` if the node cannot be probed.
-    pub(super) async fn run(&self) -> Option<ProbeResult> {
+    /// Returns whether a link that has worked still does, without a handshake: the node accepts a bare TCP connection, and a
+    /// large message on `connection` is fast. After `false`, only [`Self::run`] shows whether the link has failed.
+    pub(super) async fn confirm(&self, connection: &mut P::Connection) -> bool {
+        let deadline = Instant::now() + self.timeout / 4;
+        if check_listener(self.address, deadline).await.is_some() {
+            return false;
+        }
+        if timeout_at(deadline.into(), self.protocol.refresh(connection)).await != Ok(true) {
+            return false;
+        }
+        timeout(FAST_MESSAGE, self.protocol.send(connection, MESSAGE_BYTES[0])).await == Ok(true)
+    }
+
+    /// Runs the probe, which takes at most two timeouts. Returns `None` if the node cannot be probed. Otherwise returns the
+    /// result, and the connection if one has opened.
+    pub(super) async fn run(&self) -> Option<(ProbeResult, Option<P::Connection>)> {
         let mut attempt = pin!(timeout(self.timeout, self.protocol.connect(self.node)));
         // The search for the cause runs beside a late attempt, so that a failed probe ends within one interval.
         let (handshake, symptom) = tokio::select! {
@@ -74,8 +93,8 @@ impl<P: PortProtocol> Probe<'_, P> {
         };
 
         let is_timeout = match handshake {
-            Ok(ProbeHandshake::Connected(connection)) => {
-                return Some(self.send_large_messages(connection).await);
+            Ok(ProbeHandshake::Connected(mut connection)) => {
+                return Some((self.send_large_messages(&mut connection).await, Some(connection)));
             }
             Ok(ProbeHandshake::Unsupported) => return None,
             Ok(ProbeHandshake::Failed) => false,
@@ -87,16 +106,16 @@ impl<P: PortProtocol> Probe<'_, P> {
         };
         // Small packets pass and the process runs, so a handshake that hangs has lost a large packet, as TLS sends them.
         let handshake_failure = if is_timeout { ProbeResult::LargePacketsLost } else { ProbeResult::Refused };
-        Some(symptom.unwrap_or(handshake_failure))
+        Some((symptom.unwrap_or(handshake_failure), None))
     }
 
-    async fn send_large_messages(&self, mut connection: P::Connection) -> ProbeResult {
+    async fn send_large_messages(&self, connection: &mut P::Connection) -> ProbeResult {
         planted_bug!(ProbesAreSmall => return ProbeResult::Working);
         let deadline = Instant::now() + self.timeout;
         let mut failure = ProbeResult::LargePacketsLost;
         for size_bytes in MESSAGE_BYTES {
             let sent_at = Instant::now();
-            match timeout_at(deadline.into(), self.protocol.send(&mut connection, size_bytes)).await {
+            match timeout_at(deadline.into(), self.protocol.send(connection, size_bytes)).await {
                 Ok(true) => {}
                 Ok(false) => return ProbeResult::Refused,
                 Err(_elapsed) => return failure,
