@@ -258,7 +258,7 @@ async fn a_put_without_time_is_unknown_and_opens_no_breaker() {
     for _ in 0..5 {
         let options = put_options(Duration::ZERO);
         let results = client.put(&chain(8), &blocks(8), options).await.expect("well formed");
-        assert!(results.iter().all(|r| matches!(r, PutResult::NotStored(_))), "{results:?}");
+        assert_eq!(results, [PutResult::NotStored(NotStoredReason::Unknown); 8]);
     }
     let results = client.put(&chain(8), &blocks(8), put_options(TEST_TIMEOUT)).await.expect("well formed");
     assert!(results.iter().all(|result| stored_on(result, 1)), "no breaker is open: {results:?}");

@@ -350,7 +350,7 @@ impl PutCall<'_> {
         let mut calls = Vec::new();
         for (&node, blocks) in &plan.blocks_by_node {
             let call = self.planned_call(node, blocks);
-            calls.push(async move { call.send(blocks).await });
+            calls.push(async move { call.send(blocks).await.or_else(|| call.outcome_if_late(blocks)) });
         }
         let outcomes = join_all(calls).await;
 
@@ -358,7 +358,7 @@ impl PutCall<'_> {
         let mut failed_nodes = Vec::new();
         for ((node, blocks), outcome) in plan.blocks_by_node.into_iter().zip(outcomes) {
             let Some(outcome) = outcome else {
-                // The node is paused or no time was left, so nothing was sent.
+                // The node is paused or its share of the time has passed, so nothing was sent.
                 pending.extend(blocks);
                 continue;
             };

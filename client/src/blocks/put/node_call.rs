@@ -76,6 +76,14 @@ impl NodeCall<'_> {
         Some(outcome)
     }
 
+    /// Returns the outcome of unsent blocks if the whole put has no time left. That is a timeout, and no fault of the node.
+    pub(super) fn outcome_if_late(&self, blocks: &[UnacknowledgedBlock]) -> Option<NodeCallOutcome> {
+        let pending =
+            blocks.iter().map(|&block| UnacknowledgedBlock { reason: NotStoredReason::Unknown, ..block });
+        (Instant::now() >= self.put.deadline)
+            .then(|| NodeCallOutcome { pending: pending.collect(), ..NodeCallOutcome::default() })
+    }
+
     /// Distributes blocks over the RDMA connections to the node, sends the parts concurrently, and merges their outcomes.
     /// A small put, or one without RDMA, has a single part.
     async fn send_striped(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
