@@ -108,7 +108,7 @@ def test_a_child_has_no_mapping_and_no_descriptor_of_blocks(node: Node, blocks):
 
 def test_a_child_has_no_socket_on_which_an_arena_can_still_arrive(node: Node, blocks, monkeypatch, tmp_path: Path):
     """An unread descriptor in a socket keeps the arena allocated. The listener is like a node that freezes in the handshake."""
-    (real_socket,) = Path(os.environ["HEARTH_SOCKET_DIR"]).glob(f"*{node.data_port}*")
+    (real_socket,) = Path(os.environ["HEARTH_SOCKET_DIR"]).glob(f"*{node.data_port}*.sock")
     monkeypatch.setenv("HEARTH_SOCKET_DIR", str(tmp_path))
     with socket.socket(socket.AF_UNIX) as listener, hearth.Client(node.addr, deadline_ms=500) as client:
         listener.bind(str(tmp_path / real_socket.name))

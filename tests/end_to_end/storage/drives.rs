@@ -153,8 +153,9 @@ async fn a_node_whose_disk_hangs_loses_no_new_blocks_and_lists_none_that_it_cann
         })
         .await;
     }
-    assert_readable(&client, 100..160).await;
+    // The node withdraws its disk by a resync, whose start hides the blocks in its memory too. The reads follow that start.
     wait_until("the hung disk is not listed", async || count_durable(&client, [0]).await == 0).await;
+    assert_readable(&client, 100..160).await;
 
     drop(thaw);
     wait_until("INV-RECOVER", async || count_durable(&client, [0]).await == BLOCKS).await;
