@@ -78,7 +78,7 @@ impl ConnectionPool {
     }
 
     /// Returns the number of connections over which a transfer should be distributed, at least one. It uses the RDMA
-    /// connections that are nearest to its memory, but only as many as get [`BUSY_BYTES`] each.
+    /// connections that are nearest to its memory, but only as many as get `BUSY_BYTES` each.
     pub fn stripes(&mut self, spec: TransferSpec) -> usize {
         self.remove_closed();
         let rdma_count = self.nearest_to(spec.locality).filter(|pooled| pooled.is_rdma()).count();
