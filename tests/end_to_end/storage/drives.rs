@@ -1,12 +1,13 @@
 //! Real block devices that fail or hang beneath a running node.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
 use hearth_harness::blocks::{chain, get_all};
 use hearth_harness::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
-use hearth_proto::AckLevel;
+use hearth_proto::{AckLevel, DirectoryGroups};
 
 use super::small_nodes::{BLOCKS, assert_readable, count_durable, put_chains, small_node};
 use crate::support::{hearth, read_metrics, start_nodes_with, wait_until};
@@ -154,6 +155,10 @@ async fn a_node_whose_disk_hangs_loses_no_new_blocks_and_lists_none_that_it_cann
         .await;
     }
     // The node withdraws its disk by a resync, whose start hides the blocks in its memory too. The reads follow that start.
+    let groups = DirectoryGroups::default();
+    let watched_groups: BTreeSet<_> =
+        chain(0, BLOCKS).keys().iter().map(|key| groups.group_of(key)).collect();
+    assert_eq!(watched_groups, groups.ids().collect(), "the first chain shows the resync of each group");
     wait_until("the hung disk is not listed", async || count_durable(&client, [0]).await == 0).await;
     assert_readable(&client, 100..160).await;
 
