@@ -146,6 +146,8 @@ test: setup
 	cargo test $(CARGO_FLAGS) --doc
 
 # Runs the tests with real processes that take over a minute. The skipped ones are measurements and a helper.
+# The programs run one after the other, because the clusters in `faults` have the default timeouts and need the whole machine.
+test-faults: export TEST_PROGRAMS := 1
 test-faults: setup
 	$(CARGO_TEST) --test faults --test end_to_end --test gateway -- --ignored \
 		--skip router:: --skip hit_rates:: --skip gray::measure --skip serves_as_engine $(TEST_FLAGS)
