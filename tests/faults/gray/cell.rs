@@ -305,7 +305,8 @@ impl CellRun {
     async fn share(&mut self, ring: &[usize]) -> anyhow::Result<()> {
         let prompts: Vec<Chain> = ring.iter().map(|_| self.new_prompt()).collect();
         let transfers = prompts.into_iter().enumerate().map(async |(position, prompt)| {
-            let (writer, reader) = (ring[position], ring[(position + 1) % ring.len()]);
+            let writer = ring[position];
+            let reader = ring[(position + 1) % ring.len()];
             self.store(writer, prompt.clone()).await?;
             self.await_commit(writer).await?;
             self.load(reader, prompt).await.with_context(|| format!("from host-{writer}"))

@@ -60,7 +60,8 @@ impl GrayFault {
         let numbers: Vec<String> =
             hosts.cluster.nodes.iter().flat_map(|node| ports.of(node)).map(|port| port.to_string()).collect();
         let set = format!("{{ {} }}", numbers.join(", "));
-        let (to_ports, from_ports) = (format!("tcp dport {set}"), format!("tcp sport {set}"));
+        let to_ports = format!("tcp dport {set}");
+        let from_ports = format!("tcp sport {set}");
         let with_both_ends =
             |condition: &str| vec![format!("{condition} {to_ports}"), format!("{condition} {from_ports}")];
         let peer_address = hosts.cluster.nodes[peer].host;
