@@ -26,7 +26,7 @@ use hearth_client::{Client, ClientConfig, NODE_HEALTH_TARGET, Tls};
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, ConnectionArgs, FabricCommand, OutputFormat};
-use crate::exit::ExitStatus;
+use crate::exit::{BadRequest, ExitStatus};
 
 /// Runs the command in the arguments of this process, and returns its exit status.
 pub fn main() -> ExitCode {
@@ -82,6 +82,17 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     let Arguments { connection, output, mut command } = arguments;
     let tls_dir = connection.tls_dir.as_deref();
 
+    if let Some(named) = &connection.namespace
+        && command.uses_data_port()
+        && *named != client_config(&connection)?.namespace()
+    {
+        return Err(BadRequest(format!(
+            "only the certificate of a namespace gives access to its blocks; set --tls-dir to the folder from \
+             `hearth certs issue namespace/{named}`"
+        ))
+        .into());
+    }
+
     // These commands need no running node.
     match command {
         Command::Run(engine) => {
@@ -115,6 +126,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
 fn client_config(connection: &ConnectionArgs) -> anyhow::Result<ClientConfig> {
     let mut config = ClientConfig::new(connection.addresses());
     config.cluster = connection.cluster_id;
+    config.named_namespace.clone_from(&connection.namespace);
     config.deadline = Duration::from_millis(connection.deadline_ms);
     if let Some(dir) = &connection.tls_dir {
         let tls = Tls::read(dir)?;

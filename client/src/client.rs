@@ -368,7 +368,7 @@ impl ClientParts {
         let topology = Arc::new(Topology::new(seeds, &config));
         let transfer_log = Arc::new(TransferLog::default());
         let cluster_choice = Arc::new(ClusterChoice::new(&topology, &config));
-        let peers = Arc::new(PeerCaller::new(&topology, &cluster_choice));
+        let peers = Arc::new(PeerCaller::new(&config, &topology, &cluster_choice));
         let discovery = Arc::new(Discovery::new(&config, &topology, &cluster_choice, &peers));
         let cluster = Arc::new(ClusterCaller::new(&config, &peers, &discovery));
         let locator = Arc::new(BlockLocator::new(&topology, &peers, &discovery));

@@ -49,6 +49,10 @@ pub struct ClientConfig {
     /// Certificates for mutual TLS; `None` for a cluster without TLS. A certificate with the URI
     /// `hearth://namespace/NAME` has access to the blocks of that namespace only.
     pub tls: Option<Tls>,
+    /// The namespace that an operator names in its gRPC calls. Puts, gets, retentions and demotions do not use gRPC, and work
+    /// only in the namespace of the certificate.
+    #[doc(hidden)]
+    pub named_namespace: Option<String>,
 }
 
 impl ClientConfig {
@@ -66,12 +70,19 @@ impl ClientConfig {
             connect_timeout: CONNECT_TIMEOUT,
             put_query_timeout: PUT_QUERY_TIMEOUT,
             tls: None,
+            named_namespace: None,
         }
     }
 
     /// The namespace whose blocks the client can access. It follows from the certificate.
     pub fn namespace(&self) -> String {
         self.tenant().unwrap_or_else(|| NamespaceId::DEFAULT_NAME.to_owned())
+    }
+
+    /// The namespace in which the client's gRPC calls work.
+    #[doc(hidden)]
+    pub fn namespace_of_calls(&self) -> String {
+        self.named_namespace.clone().unwrap_or_else(|| self.namespace())
     }
 
     /// The tenant that the certificate names; `None` for every other role, and without TLS.

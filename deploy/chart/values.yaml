@@ -113,6 +113,8 @@ gateway:
   # Each gateway has its sessions, stored responses and retention budgets in its own memory. With more than one replica,
   # the Service sends all connections of a client address to one pod.
   replicas: 1
+  # The namespace of Hearth (the tenant) in which the gateway's engines run. The gateway's certificate names it.
+  engineNamespace: default
   # Name of a secret whose entry `keys` has the API keys of clients, one per line. A line that starts with # is a comment.
   # Required, unless `settings` has tenants or `insecure: true`.
   apiKeysSecret: ""

@@ -1,5 +1,6 @@
 """Fixtures that prepare what a guide expects of its reader: an environment, a model and a running node."""
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -7,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from pages import ROOT
-from substitutions import MODEL_FOLDER, QUICKSTART, VARIABLES
+from substitutions import MODEL_FOLDER, QUICKSTART, TENANTS, VARIABLES
 from terminals import Terminals
 
 CACHE_DIR = Path(os.environ["CACHE_DIR"])
@@ -41,6 +42,23 @@ def node(terminals: Terminals) -> None:
     terminals.run(install)
     terminals.start(start_node)
     terminals.wait_for_url("http://localhost:7402/readyz")
+
+
+@pytest.fixture
+def tenant(terminals: Terminals) -> Iterator[None]:
+    """Starts a node with TLS, and gives the terminals the certificate of a tenant. Another tenant must see nothing of it."""
+    install, start_node, *_ = QUICKSTART.read_blocks()
+    (create_namespace,) = TENANTS.read_blocks()
+    terminals.run(install)
+    terminals.run("hearth certs init && hearth certs issue node node-certificate && hearth certs issue operator")
+    terminals.start(f"export HEARTH_TLS_DIR=node-certificate HEARTH_PROBE_LISTEN=127.0.0.1:7403\n{start_node}")
+    terminals.wait_for_url("http://localhost:7403/readyz")
+    terminals.run(create_namespace)
+    terminals.run(create_namespace.replace("team-a", "team-b"))
+    terminals.use_certificates(terminals.folder / "team-a", terminals.folder / "operator")
+    yield
+    assert [model["namespace"] for model in json.loads(terminals.run("hearth status -o json"))["models"]] == ["team-a"]
+    assert json.loads(terminals.run("hearth status -o json --tls-dir team-b"))["models"] == []
 
 
 @pytest.fixture(scope="session")

@@ -59,4 +59,5 @@ AGENTS = Guide("docs/integrations/agents.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEA
 ROUTERS = Guide("docs/integrations/routers.md", (TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES))
 MEASURE = Guide("docs/integrations/measure.md", (NO_DOWNLOAD,))
 DEPLOY = Guide("docs/operations/deploy.md", (*WITHOUT_SYSTEMD, TINY_MODEL, VLLM_ON_CPU, LONG_DEADLINES), section_count=2)
+TENANTS = Guide("docs/operations/tenants.md")
 GUIDES = (README, DEPLOY, QUICKSTART, PYTHON, VLLM, SGLANG, DYNAMO, AGENTS, ROUTERS, MEASURE)

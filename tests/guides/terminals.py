@@ -74,6 +74,12 @@ class Terminals:
         # The settings of a developer's own cluster must not reach the commands.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("HEARTH_")}
         self._variables = {**inherited, **variables, "HEARTH_DATA_DIR": str(folder / "node"), "HEARTH_SOCKET_DIR": str(folder)}
+        self._status_flags = ""
+
+    def use_certificates(self, client: Path, operator: Path) -> None:
+        """Gives all later terminals the certificate in the folder `client`. `read_status` uses that of the operator."""
+        self._variables["HEARTH_TLS_DIR"] = str(client)
+        self._status_flags = f"--tls-dir {operator}"
 
     def start(self, block: str) -> Terminal:
         """Runs a block that keeps running, in a new terminal."""
@@ -114,7 +120,7 @@ class Terminals:
 
     def read_status(self) -> dict[str, Any]:
         """Returns the output of `hearth status`."""
-        return json.loads(self.run("hearth status -o json"))
+        return json.loads(self.run(f"hearth status -o json {self._status_flags}"))
 
 
 def answers_with(url: str, text: str) -> bool:

@@ -2,6 +2,8 @@
 
 An engine also reports hits in its own cache as cached tokens. So each test sends a prompt to a process that has never
 computed it, and checks that the tokens came from Hearth.
+
+The engines run in the namespace of a tenant, with TLS. Only the guide for routers has none, because it uses a plain `curl`.
 """
 
 import json
@@ -26,7 +28,7 @@ VERIFY_OUTPUT = ("loaded 2048 tokens", "the answers are equal")
 
 
 @pytest.mark.environment("vllm")
-@pytest.mark.usefixtures("node", "model")
+@pytest.mark.usefixtures("tenant", "model")
 def test_quickstart_an_engine_loads_a_prompt_after_a_reset_and_after_a_restart(terminals: Terminals):
     # These are the commands for a GPU. test_from_clone.py runs those for a CPU.
     *_, start_engine, _install_for_cpu, _start_on_cpu, verify, store, resume = QUICKSTART.read_blocks()
@@ -47,7 +49,7 @@ def test_quickstart_an_engine_loads_a_prompt_after_a_reset_and_after_a_restart(t
 
 
 @pytest.mark.environment("vllm")
-@pytest.mark.usefixtures("node", "model")
+@pytest.mark.usefixtures("tenant", "model")
 def test_vllm_the_second_engine_loads_what_the_first_has_computed(terminals: Terminals):
     start_first, start_second, verify = VLLM.read_blocks()
     terminals.start(start_first)
@@ -60,7 +62,7 @@ def test_vllm_the_second_engine_loads_what_the_first_has_computed(terminals: Ter
 
 
 @pytest.mark.environment("sglang")
-@pytest.mark.usefixtures("node", "model")
+@pytest.mark.usefixtures("tenant", "model")
 def test_sglang_the_second_engine_loads_what_the_first_has_computed(terminals: Terminals):
     start_first, start_second, verify = SGLANG.read_blocks()
     terminals.start(start_first)
@@ -73,7 +75,7 @@ def test_sglang_the_second_engine_loads_what_the_first_has_computed(terminals: T
 
 
 @pytest.mark.environment("dynamo")
-@pytest.mark.usefixtures("node", "model")
+@pytest.mark.usefixtures("tenant", "model")
 def test_dynamo_a_restarted_worker_loads_the_prompt(terminals: Terminals):
     start_frontend, start_worker, send_prompt = DYNAMO.read_blocks()
     models_url = "http://localhost:8000/v1/models"
@@ -94,12 +96,12 @@ def test_dynamo_a_restarted_worker_loads_the_prompt(terminals: Terminals):
 
 
 @pytest.mark.environment("vllm")
-@pytest.mark.usefixtures("node", "model")
+@pytest.mark.usefixtures("tenant", "model")
 def test_agents_a_request_through_the_gateway_loads_its_prompt_after_a_restart(terminals: Terminals):
     start_engine, start_gateway, send_request = AGENTS.read_blocks()
     ready_url = "http://localhost:7500/ready"
     engine = terminals.start(start_engine)
-    terminals.start(start_gateway)
+    terminals.start(f"export HEARTH_TLS_DIR=team-a-router\n{start_gateway}")
     terminals.wait_for_url(ready_url, "ready")
     usage = json.loads(terminals.run(send_request))
     assert usage["cache_read_input_tokens"] == 0

@@ -8,6 +8,8 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// Prefix of the URI in a tenant's certificate. The name of the namespace follows it.
 pub const TENANT_URI_PREFIX: &str = "hearth://namespace/";
 
+/// Prefix of the URI in the certificate of a tenant's gateway or router. The name of the namespace follows it.
+const TENANT_ROUTER_URI_PREFIX: &str = "hearth://router/";
 const NODE_URI: &str = "hearth://node";
 const OPERATOR_URI: &str = "hearth://operator";
 const ROUTER_URI: &str = "hearth://router";
@@ -23,8 +25,10 @@ pub enum CertificateRole {
     /// A person or program that operates the cluster (`hearth://operator`).
     Operator,
     /// A gateway or a request router (`hearth://router`). It reads the status, looks up, places and reports requests, and
-    /// passes on their hints. It has no access to blocks.
+    /// passes on their hints, all in the default namespace. It has no access to blocks.
     Router,
+    /// A gateway or a request router of the namespace with this name (`hearth://router/NAME`). It cannot read the status.
+    TenantRouter(String),
     /// Prometheus or a viewer of the console (`hearth://reader`). It reads the status, and can neither steer requests nor
     /// test whether a prompt is cached.
     Reader,
@@ -77,6 +81,11 @@ impl CertificateRole {
     }
 
     fn from_uri(uri: &str) -> Result<Self, RoleError> {
+        if let Some(name) = uri.strip_prefix(TENANT_ROUTER_URI_PREFIX)
+            && !name.is_empty()
+        {
+            return Ok(Self::TenantRouter(name.to_owned()));
+        }
         match uri {
             NODE_URI => Ok(Self::Node),
             OPERATOR_URI => Ok(Self::Operator),
@@ -93,8 +102,17 @@ impl CertificateRole {
     /// namespace.
     pub fn tenant(&self) -> Option<&str> {
         match self {
-            Self::Tenant(name) if name != NamespaceId::DEFAULT_NAME => Some(name),
+            Self::Tenant(name) | Self::TenantRouter(name) if name != NamespaceId::DEFAULT_NAME => Some(name),
             _ => None,
+        }
+    }
+
+    /// Returns the URI that names the role in a certificate.
+    pub fn uri(&self) -> String {
+        match self {
+            Self::Tenant(name) => format!("{TENANT_URI_PREFIX}{name}"),
+            Self::TenantRouter(name) => format!("{TENANT_ROUTER_URI_PREFIX}{name}"),
+            Self::Node | Self::Operator | Self::Router | Self::Reader => format!("hearth://{}", self.name()),
         }
     }
 
@@ -103,7 +121,7 @@ impl CertificateRole {
         match self {
             Self::Node => "node",
             Self::Operator => "operator",
-            Self::Router => "router",
+            Self::Router | Self::TenantRouter(_) => "router",
             Self::Reader => "reader",
             Self::Tenant(_) => "namespace",
         }
@@ -160,6 +178,7 @@ mod tests {
             ("hearth://node", CertificateRole::Node),
             ("hearth://operator", CertificateRole::Operator),
             ("hearth://router", CertificateRole::Router),
+            ("hearth://router/team-a", CertificateRole::TenantRouter("team-a".to_owned())),
             ("hearth://reader", CertificateRole::Reader),
             ("hearth://namespace/Team_a.eu-", CertificateRole::Tenant("Team_a.eu-".to_owned())),
         ] {

@@ -43,6 +43,7 @@ pub(crate) enum CertsCommand {
 #[derive(Debug, Args)]
 pub(crate) struct CertificateArgs {
     /// What the owner may do: node, operator, router for gateways, reader for dashboards, or namespace/NAME for engines.
+    /// The gateways of a namespace have router/NAME.
     #[arg(value_parser = parse_role)]
     pub(crate) role: CertificateRole,
     /// Folder of the certificate. Default: the name of the role or of the namespace.
@@ -62,6 +63,7 @@ impl CertificateArgs {
         match (&self.folder, &self.role) {
             (Some(folder), _) => folder.clone(),
             (None, CertificateRole::Tenant(namespace)) => namespace.into(),
+            (None, CertificateRole::TenantRouter(namespace)) => format!("{namespace}-router").into(),
             (None, role) => role.name().into(),
         }
     }
@@ -72,11 +74,15 @@ fn parse_role(text: &str) -> Result<CertificateRole, String> {
         hearth_cluster::check_namespace_name(namespace)?;
         return Ok(CertificateRole::Tenant(namespace.to_owned()));
     }
+    if let Some(namespace) = text.strip_prefix("router/") {
+        hearth_cluster::check_namespace_name(namespace)?;
+        return Ok(CertificateRole::TenantRouter(namespace.to_owned()));
+    }
     match text {
         "node" => Ok(CertificateRole::Node),
         "operator" => Ok(CertificateRole::Operator),
         "router" => Ok(CertificateRole::Router),
         "reader" => Ok(CertificateRole::Reader),
-        _ => Err("a role is node, operator, router, reader or namespace/NAME; without tenants, engines have namespace/default".into()),
+        _ => Err("a role is node, operator, router, reader, router/NAME or namespace/NAME; without tenants, engines have namespace/default".into()),
     }
 }

@@ -61,6 +61,14 @@ pub(crate) struct ConnectionArgs {
     /// Folder with ca.crt, tls.crt and tls.key, for a cluster with TLS.
     #[arg(long, global = true, help_heading = GLOBAL, env = TLS_DIR_VARIABLE, value_hint = ValueHint::DirPath, value_name = "DIR")]
     pub(crate) tls_dir: Option<PathBuf>,
+    /// The namespace in which an operator's command works. Default: that of the certificate, or else `default`.
+    #[arg(long, global = true, help_heading = GLOBAL, value_parser = parse_namespace, value_name = "NAME")]
+    pub(crate) namespace: Option<String>,
+}
+
+fn parse_namespace(name: &str) -> Result<String, String> {
+    hearth_cluster::check_namespace_name(name)?;
+    Ok(name.to_owned())
 }
 
 impl ConnectionArgs {
@@ -180,6 +188,21 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Whether the command, or the engine that it configures, uses the data port. Only the certificate decides the namespace
+    /// there.
+    pub(crate) fn uses_data_port(&self) -> bool {
+        matches!(
+            self,
+            Self::Put(_)
+                | Self::Get(_)
+                | Self::Retain(_)
+                | Self::Demote(_)
+                | Self::Fabric(_)
+                | Self::Run(_)
+                | Self::EngineConfig(_)
+        )
+    }
+
     /// Returns the layout and the prefix hashes of a command about stored blocks.
     pub(crate) fn blocks_mut(&mut self) -> Option<(&mut LayoutArgs, &mut Vec<PrefixHash>)> {
         match self {

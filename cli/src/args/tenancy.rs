@@ -33,9 +33,6 @@ pub(crate) struct PurgeArgs {
     /// Like --model, for all engines of the namespace.
     #[arg(long, group = "blocks")]
     pub(crate) all_models: bool,
-    /// The namespace of the engines.
-    #[arg(long, default_value = "default", conflicts_with_all = ["layout_model", "layout"], value_name = "NAME")]
-    pub(crate) namespace: String,
     /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`, in all namespaces.
     /// Clients can store the blocks again.
     #[arg(long, value_name = "NAME", group = "blocks")]

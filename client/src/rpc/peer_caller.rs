@@ -6,12 +6,13 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{TraceParent, planted_bug};
+use hearth_proto::{NamespaceId, TraceParent, planted_bug};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::{CALL_ATTEMPTS_MAX, CallFailure, ClusterChoice, PeerResult, RetryPolicy, attempt_deadline};
+use crate::config::ClientConfig;
 use crate::health::{FailureCause, NodeFailures, had_time_to_answer};
 use crate::nodes::{ControlPeer, Topology};
 use crate::trace::current_trace;
@@ -20,11 +21,21 @@ use crate::trace::current_trace;
 pub(crate) struct PeerCaller {
     topology: Arc<Topology>,
     cluster_choice: Arc<ClusterChoice>,
+    named_namespace: Option<AsciiMetadataValue>,
 }
 
 impl PeerCaller {
-    pub(crate) fn new(topology: &Arc<Topology>, cluster_choice: &Arc<ClusterChoice>) -> Self {
-        Self { topology: Arc::clone(topology), cluster_choice: Arc::clone(cluster_choice) }
+    pub(crate) fn new(
+        config: &ClientConfig,
+        topology: &Arc<Topology>,
+        cluster_choice: &Arc<ClusterChoice>,
+    ) -> Self {
+        // A name that is no valid header becomes one that no namespace has, so that the nodes refuse the calls.
+        let named_namespace = config
+            .named_namespace
+            .as_ref()
+            .map(|name| name.escape_default().to_string().parse().expect("escaped text is printable ASCII"));
+        Self { topology: Arc::clone(topology), cluster_choice: Arc::clone(cluster_choice), named_namespace }
     }
 
     /// Sends a request to one node after the other, and passes each answer or failure to `on_result`. Its `Break` ends
@@ -122,7 +133,7 @@ impl PeerCaller {
         }
     }
 
-    /// Returns a request whose headers name its timeout, the client's cluster and the current trace.
+    /// Returns a request whose headers name its timeout, the client's cluster and namespace, and the current trace.
     fn with_headers<Q>(&self, message: Q, timeout: Duration) -> Request<Q> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
@@ -132,6 +143,9 @@ impl PeerCaller {
         planted_bug!(CallNotMarked => let cluster = None);
         if let Some(cluster) = cluster {
             cluster.mark_call(request.metadata_mut());
+        }
+        if let Some(name) = &self.named_namespace {
+            request.metadata_mut().insert(NamespaceId::HEADER, name.clone());
         }
 
         if let Some(trace) = current_trace()

@@ -69,6 +69,11 @@ impl TenancyCalls {
         control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
     }
 
+    /// Returns the name of a namespace; `None` if it does not exist.
+    pub(crate) fn namespace_name(&self, namespace: NamespaceId) -> Option<String> {
+        Some(self.control.read().tenancy().namespaces().find(namespace)?.name.clone())
+    }
+
     /// Returns the retention of a namespace's blocks that are put without one. An unknown namespace, or one with an
     /// invalid priority, has `Retention::default()`.
     pub(crate) fn default_retention(&self, namespace: NamespaceId) -> Retention {

@@ -527,6 +527,11 @@ impl Cluster {
         self.0.tenancy.find_namespace(name)
     }
 
+    /// Returns the name of a namespace; `None` if this node's copy of the control state has no such namespace.
+    pub fn namespace_name(&self, namespace: NamespaceId) -> Option<String> {
+        self.0.tenancy.namespace_name(namespace)
+    }
+
     /// Every namespace with the number of bytes that it pins, ordered by id, according to this node's copy of the
     /// control state.
     pub fn namespaces(&self) -> Vec<v1::NamespaceUse> {

@@ -249,7 +249,9 @@ impl HttpServer {
         let peer = HttpPeer { address, has_tls: true, certificate: certificate.clone() };
         match peer.role() {
             Some(CertificateRole::Node) => slot.make_permanent(),
-            Some(CertificateRole::Tenant(name)) => slot.set_owner(ConnectionOwner::Tenant(name.clone())),
+            Some(CertificateRole::Tenant(name) | CertificateRole::TenantRouter(name)) => {
+                slot.set_owner(ConnectionOwner::Tenant(name.clone()));
+            }
             _ => {}
         }
 

@@ -28,6 +28,9 @@ spec:
   ca: {secretName: hearth-authority}
 {{- end }}
 {{- $roles := dict "node" "node" "operator" "operator" "router" "router" "reader" "reader" }}
+{{- if ne .Values.gateway.engineNamespace "default" }}
+  {{- $_ := set $roles "router" (print "router/" .Values.gateway.engineNamespace) }}
+{{- end }}
 {{- range .Values.tls.engineNamespaces }}
   {{- $_ := set $roles (print "engine-" .) (print "namespace/" .) }}
 {{- end }}

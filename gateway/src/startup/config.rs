@@ -56,7 +56,7 @@ pub struct Settings {
     /// Addresses of Hearth's nodes. Without them, each session keeps its engine unless that is much busier than others.
     #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',', help_heading = FIXED)]
     pub addr: Vec<String>,
-    /// Folder with the certificates for Hearth's nodes: they need the role router.
+    /// Folder with the certificates for Hearth's nodes: they need the role router, or router/NAME for the engines of a namespace.
     #[arg(long, value_name = "FOLDER", env = "HEARTH_TLS_DIR", help_heading = FIXED)]
     pub tls_dir: Option<PathBuf>,
     /// Folder with the tokenizer and the chat template, or with a subfolder of them for each model, named like the model.

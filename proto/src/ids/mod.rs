@@ -69,7 +69,7 @@ counter! {
     Generation(u64)
 }
 counter! {
-    /// A tenant. Servers derive it from the caller's identity, never from a request.
+    /// A tenant. Servers derive it from the caller's certificate. Only operators and nodes may name another one.
     NamespaceId(u32)
 }
 counter! {
@@ -89,6 +89,8 @@ impl NamespaceId {
     pub const DEFAULT: Self = Self(0);
     /// Name of the default namespace.
     pub const DEFAULT_NAME: &str = "default";
+    /// The gRPC or HTTP header in which a caller names the namespace of its call.
+    pub const HEADER: &str = "hearth-namespace";
 }
 
 /// Defines an id of 16 bytes, whose text form has 32 hexadecimal digits.

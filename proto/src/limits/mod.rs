@@ -5,8 +5,10 @@
 //! are in `time.rs`.
 
 pub mod schema;
+mod shared_use;
 mod time;
 
+pub use self::shared_use::SharedUse;
 pub use self::time::*;
 
 /// Shortest prefix hash that an engine may use.

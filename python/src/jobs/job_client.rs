@@ -307,10 +307,6 @@ impl JobClient {
         &self,
         worker: router::ReportMeasurementsRequest,
     ) -> Result<(), ClientError> {
-        // The router does not place the engines of tenants, and refuses their calls.
-        if self.config.tenant().is_some() {
-            return Ok(());
-        }
         let mut state = self.state.lock();
         self.current_state(&mut state)?.start_reports(worker.clone());
         *self.worker.lock() = Some(worker);

@@ -3,11 +3,12 @@
 use std::fmt;
 
 use hearth_proto::limits::{BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX};
-use hearth_proto::{Classified, ErrorKind};
+use hearth_proto::{Classified, ErrorKind, NamespaceId};
 
 /// The key of a partition: a set of workers that can use each other's blocks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionKey {
+    namespace: NamespaceId,
     model: Box<str>,
     tenant: Box<str>,
     lora: Option<Box<str>>,
@@ -17,6 +18,8 @@ pub struct PartitionKey {
 /// A partition as selected by a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionSelector<'a> {
+    /// The namespace of the caller. A query never finds a partition of another one (INV-TENANT).
+    pub namespace: NamespaceId,
     /// Name of the model whose blocks the query searches.
     pub model: &'a str,
     /// Name of the tenant whose blocks the query searches.
@@ -72,8 +75,8 @@ impl Classified for KeyError {
 }
 
 impl PartitionKey {
-    /// Creates the key of a partition. An empty adapter name means no adapter. The empty tenant name is a tenant like any
-    /// other.
+    /// Creates the key of a partition in the default namespace. An empty adapter name means no adapter. The empty tenant
+    /// name is a tenant like any other.
     ///
     /// *Units*: `block_size` is in tokens.
     ///
@@ -88,6 +91,7 @@ impl PartitionKey {
         }
         let lora = lora.filter(|lora| !lora.is_empty());
         Ok(Self {
+            namespace: NamespaceId::DEFAULT,
             model: check_name("model", model)?,
             tenant: check_name("tenant", tenant)?,
             lora: lora.map(|lora| check_name("adapter", lora)).transpose()?,
@@ -95,12 +99,23 @@ impl PartitionKey {
         })
     }
 
+    /// Returns the key of the same partition in another namespace.
+    #[must_use]
+    pub fn in_namespace(self, namespace: NamespaceId) -> Self {
+        Self { namespace, ..self }
+    }
+
+    /// Returns the namespace of the partition's workers.
+    pub fn namespace(&self) -> NamespaceId {
+        self.namespace
+    }
+
     /// Returns the name of the model that the workers of this partition serve.
     pub fn model(&self) -> &str {
         &self.model
     }
 
-    /// Returns the name of the tenant that owns the blocks of this partition.
+    /// Returns the name of the routing group, which Mooncake calls a tenant. It divides the workers within a namespace.
     pub fn tenant(&self) -> &str {
         &self.tenant
     }
@@ -115,16 +130,16 @@ impl PartitionKey {
         self.block_size
     }
 
-    /// Returns model, tenant and adapter, which are equal for partitions that differ only in their block size.
-    pub(super) fn family(&self) -> (&str, &str, Option<&str>) {
-        (&self.model, &self.tenant, self.lora())
+    /// Returns all parts of the key except the block size.
+    pub(super) fn family(&self) -> (NamespaceId, &str, &str, Option<&str>) {
+        (self.namespace, &self.model, &self.tenant, self.lora())
     }
 }
 
 impl<'a> PartitionSelector<'a> {
-    /// Returns model, tenant and adapter, for comparison with [`PartitionKey::family`].
-    pub(super) fn family(&self) -> (&'a str, &'a str, Option<&'a str>) {
-        (self.model, self.tenant, self.lora.filter(|lora| !lora.is_empty()))
+    /// Returns all parts of the selector except the block size, for comparison with [`PartitionKey::family`].
+    pub(super) fn family(&self) -> (NamespaceId, &'a str, &'a str, Option<&'a str>) {
+        (self.namespace, self.model, self.tenant, self.lora.filter(|lora| !lora.is_empty()))
     }
 }
 
@@ -166,7 +181,10 @@ impl WorkerKey {
 
 impl fmt::Display for PartitionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { model, tenant, lora, block_size } = self;
+        let Self { namespace, model, tenant, lora, block_size } = self;
+        if *namespace != NamespaceId::DEFAULT {
+            write!(f, "namespace {namespace}, ")?;
+        }
         write!(f, "model {model:?}, tenant {tenant:?}, ")?;
         if let Some(lora) = lora {
             write!(f, "adapter {lora:?}, ")?;

@@ -31,6 +31,7 @@ use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use hearth_proto::limits::SharedUse;
 use hearth_proto::{Classified, ErrorKind};
 
 use self::eviction_history::EvictionHistory;
@@ -46,7 +47,7 @@ pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Maximum number of partitions in one router.
+/// Limit of the partitions in one router, which the namespaces share.
 const PARTITIONS_MAX: usize = 1_024;
 /// Maximum number of workers in one partition: twice those of a thousand hosts with eight engines each.
 const PARTITION_WORKERS_MAX: usize = 16_384;
@@ -166,7 +167,7 @@ impl Catalog {
         let mut partitions = self.write();
         let at = match position(&partitions, key) {
             Ok(at) => at,
-            Err(_) if partitions.len() >= PARTITIONS_MAX => return Err(RegisterError::TooManyPartitions),
+            Err(_) if !has_space_for(&partitions, key) => return Err(RegisterError::TooManyPartitions),
             Err(at) => {
                 let partition =
                     Partition::new(key.clone(), self.settings, &self.eviction_history, &self.memory);
@@ -223,9 +224,10 @@ impl Catalog {
     /// # Errors
     /// As for [`select`](Self::select).
     pub fn select_all(&self, selector: &PartitionSelector<'_>) -> Result<Vec<Arc<Partition>>, SelectError> {
-        let wanted = (selector.model, selector.tenant);
+        let wanted = (selector.namespace, selector.model, selector.tenant);
         let partitions = self.read();
-        let of_model = equal_range(&partitions, |key| (key.model(), key.tenant()).cmp(&wanted));
+        let of_model =
+            equal_range(&partitions, |key| (key.namespace(), key.model(), key.tenant()).cmp(&wanted));
         let selected: Vec<_> = filter_by_block_size(of_model, selector.block_size)?.cloned().collect();
         if selected.is_empty() { Err(SelectError::UnknownPartition) } else { Ok(selected) }
     }
@@ -242,6 +244,12 @@ impl Catalog {
     fn write(&self) -> RwLockWriteGuard<'_, Vec<Arc<Partition>>> {
         self.partitions.write()
     }
+}
+
+/// Returns whether a catalog with these partitions may add the one with `key`.
+fn has_space_for(partitions: &[Arc<Partition>], key: &PartitionKey) -> bool {
+    let own = equal_range(partitions, |other| other.namespace().cmp(&key.namespace()));
+    SharedUse { own: own.len(), total: partitions.len() }.allows(1, PARTITIONS_MAX)
 }
 
 /// Returns the consecutive partitions for whose keys `compare` returns `Equal`. `partitions` is ordered by key, and

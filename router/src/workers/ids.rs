@@ -5,8 +5,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::catalog::{PartitionKey, WorkerKey};
 use crate::placement::WorkerId;
 
-/// Identifies a family: the workers of one model and tenant, with any adapter. New workers start with the speeds that
-/// their family has learned.
+/// Identifies a family: the workers of one namespace, model and tenant, with any adapter. New workers start with the
+/// speeds that their family has learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FamilyId(pub u64);
 
@@ -22,7 +22,7 @@ pub struct WorkerRef {
 impl FamilyId {
     /// Returns the family of a partition's workers.
     pub fn of(partition: &PartitionKey) -> Self {
-        let tenant = xxh3_64_with_seed(partition.tenant().as_bytes(), 0);
+        let tenant = xxh3_64_with_seed(partition.tenant().as_bytes(), partition.namespace().0.into());
         Self(xxh3_64_with_seed(partition.model().as_bytes(), tenant))
     }
 

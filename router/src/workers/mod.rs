@@ -31,7 +31,7 @@ use self::loads_in_flight::{LinkLoad, LoadsInFlight, RequestLoads};
 pub use self::prompt_samples::PromptSamples;
 pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
 use self::sessions::Sessions;
-pub use self::sessions::{Conversation, NewPrompt, SessionTurn};
+pub use self::sessions::{Conversation, NewPrompt, ROUTER_SESSIONS_MAX, SessionTurn};
 pub use self::shortlist::shortlist;
 use self::worker_state::WorkerState;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
@@ -229,6 +229,16 @@ impl Fleet {
     /// Replaces the last turn of a conversation.
     pub fn record_turn(&mut self, conversation: u64, turn: SessionTurn) {
         self.sessions.record(conversation, turn);
+    }
+
+    /// Returns the number of remembered conversations.
+    pub fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+
+    /// Forgets the conversation that was recorded longest ago.
+    pub fn forget_oldest_session(&mut self) {
+        self.sessions.forget_oldest();
     }
 
     /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a

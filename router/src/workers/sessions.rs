@@ -8,7 +8,7 @@ use super::PromptSamples;
 use crate::placement::WorkerId;
 
 /// Sessions whose last worker a router remembers.
-pub(super) const ROUTER_SESSIONS_MAX: usize = 131_072;
+pub const ROUTER_SESSIONS_MAX: usize = 131_072;
 
 /// The conversations that a session can have. They are numbered by the lowest bits of its id.
 const CONVERSATIONS_MAX: u64 = 64;
@@ -108,16 +108,25 @@ impl Sessions {
         Conversation { id: id.unwrap_or(first_id), previous: stated }
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.turns.len()
+    }
+
+    /// Forgets the conversation that was recorded longest ago.
+    pub(super) fn forget_oldest(&mut self) {
+        if let Some((_, oldest)) = self.order.pop_first() {
+            self.turns.remove(&oldest);
+        }
+    }
+
     /// Records the turn of a conversation. Beyond the limit, the one that was recorded longest ago is forgotten.
     pub(super) fn record(&mut self, session: u64, turn: SessionTurn) {
         self.clock += 1;
         let replaced = self.turns.insert(session, RecordedTurn { turn, recorded_at: self.clock });
         if let Some(earlier) = replaced {
             self.order.remove(&earlier.recorded_at);
-        } else if self.turns.len() > ROUTER_SESSIONS_MAX
-            && let Some((_, oldest)) = self.order.pop_first()
-        {
-            self.turns.remove(&oldest);
+        } else if self.turns.len() > ROUTER_SESSIONS_MAX {
+            self.forget_oldest();
         }
         self.order.insert(self.clock, session);
     }

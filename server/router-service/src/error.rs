@@ -17,6 +17,11 @@ use crate::json::{ErrorResponse, JsonError};
 /// Largest number of event sources that the router follows: twice the engines of a thousand hosts with eight each.
 pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 16_384;
 
+/// The message for a `tenant` without workers. Users mistake that field for the namespace.
+pub(crate) const UNKNOWN_GROUP: &str = "no worker is registered for this model and tenant. The tenant only selects \
+    workers from /register, so omit it for engines that use Hearth. The certificate decides the namespace, and an operator \
+    names one with --namespace or the header hearth-namespace";
+
 /// Reason why the router refuses a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
@@ -68,6 +73,8 @@ pub(crate) enum ApiError {
         SelectError::UnknownPartition
     )]
     UnknownModel { served_names: Vec<String> },
+    #[error("{UNKNOWN_GROUP}")]
+    UnknownGroup,
     #[error("an engine needs 1 to {names_max} served names of 1 to {PARTITION_NAME_BYTES_MAX} bytes")]
     ServedNames { names_max: usize },
     #[error("{what} may have {bytes_max} bytes; shorten it")]
@@ -113,6 +120,7 @@ impl ApiError {
             Self::UnknownWorker
             | Self::NoRunningEngine
             | Self::UnknownModel { .. }
+            | Self::UnknownGroup
             | Self::UnknownKeys(_) => Code::NotFound,
             Self::TooManyExplanations | Self::TooManyHints | Self::TooManyEngines => Code::ResourceExhausted,
             // No worker can take the request now. The code is the same if the workers do not respond, because

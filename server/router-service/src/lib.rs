@@ -5,6 +5,8 @@
 //! publishers whose events are followed, and the engine table the engines that use Hearth. Stored blocks are looked up
 //! in the node's copy of the directory.
 //!
+//! Every call works in the namespace of its caller, and each owner keeps the namespaces apart (INV-TENANT).
+//!
 //! One directory node is the router ([`Cluster::router`]). Only that node follows the engines and holds this state. All
 //! other nodes forward their calls to it.
 //!
@@ -43,6 +45,7 @@
 //! | `compat` | routes of Mooncake's conductor and Dynamo's indexer |
 //! | `ingest` | reports of engines, connections to them, and the application of their KV events |
 //! | `forwarding` | calls that reach a node which is not the router |
+//! | `tenancy` | the names of partitions, the fleet of each namespace, and the budgets that namespaces share |
 //! | `usage` | recent prefixes, sessions and misses, for the web console |
 
 mod api;
@@ -54,7 +57,7 @@ mod ingest;
 mod json;
 mod metrics;
 mod node;
-mod partition_names;
+mod tenancy;
 mod usage;
 
 use std::sync::Arc;
@@ -71,10 +74,7 @@ use hearth_proto::router::{Chain, ExplainMissRequest, ExplainMissResponse, MissR
 pub use hearth_proto::router_nodes::PlacedWorker;
 use hearth_proto::router_nodes::router_nodes_server::RouterNodesServer;
 use hearth_router::catalog::{Catalog, CatalogSettings};
-use hearth_router::placement;
-use hearth_router::workers::Fleet;
 use hearth_service_common::run_blocking;
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -92,6 +92,7 @@ use self::metrics::RouterMetrics;
 pub use self::metrics::describe_metrics;
 use self::node::OwnNode;
 pub use self::node::{EvictionSource, HintTarget, PrefetchCall};
+use self::tenancy::Fleets;
 use self::usage::RecentUsage;
 pub use self::usage::UsageReport;
 
@@ -103,7 +104,7 @@ const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
 pub struct Routing {
     node: Arc<OwnNode>,
     catalog: Arc<Catalog>,
-    fleet: Arc<Mutex<Fleet>>,
+    fleets: Arc<Fleets>,
     metrics: Arc<RouterMetrics>,
     usage: Arc<RecentUsage>,
     registry: Arc<Registry>,
@@ -165,22 +166,22 @@ impl Routing {
     pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
         let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
         let catalog = Arc::new(Catalog::new(CatalogSettings::new(bytes_max, random_seed)));
-        let fleet = Arc::new(Mutex::new(Fleet::new(placement::PlacementSettings::default())));
+        let fleets = Arc::new(Fleets::default());
         let node = Arc::new(OwnNode::new());
-        let metrics = Arc::new(RouterMetrics::new(bytes_max));
-        let usage = Arc::new(RecentUsage::new(node.clock));
+        let metrics = Arc::new(RouterMetrics::new(Arc::clone(&node), bytes_max));
+        let usage = Arc::new(RecentUsage::new(Arc::clone(&node)));
         let dumps = Dumps::new(Arc::clone(&catalog), stop.clone());
 
         let reports = Arc::new(EngineReports::new(
             Arc::clone(&node),
             Arc::clone(&catalog),
-            Arc::clone(&fleet),
+            Arc::clone(&fleets),
             Arc::clone(&metrics),
         ));
         let registry = Arc::new(Registry::new(
             Arc::clone(&node),
             Arc::clone(&catalog),
-            Arc::clone(&fleet),
+            Arc::clone(&fleets),
             Arc::clone(&reports),
             Arc::clone(&usage),
             threads.clone(),
@@ -199,7 +200,7 @@ impl Routing {
         let placer = Arc::new(Placer {
             lookup: Arc::clone(&lookup),
             causes: causes.clone(),
-            fleet: Arc::clone(&fleet),
+            fleets: Arc::clone(&fleets),
             metrics: Arc::clone(&metrics),
             usage: Arc::clone(&usage),
         });
@@ -208,7 +209,7 @@ impl Routing {
             Arc::new(Explainer::new(Arc::clone(&node), Arc::clone(&catalog), Arc::clone(&lookup), causes));
         let forwarder = Arc::new(Forwarder::new(Arc::clone(&node), Arc::clone(&registry)));
         let api = RouterApi { forwarder, lookup, placer, hinter, reports, explainer };
-        Self { node, catalog, fleet, metrics, usage, registry, dumps, api }
+        Self { node, catalog, fleets, metrics, usage, registry, dumps, api }
     }
 
     /// Creates a router without a node.
@@ -265,7 +266,8 @@ impl Routing {
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 
-    /// Returns the HTTP routes that only the router can answer. They do not check the permissions of callers.
+    /// Returns the HTTP routes that only the router can answer. They do not check the permissions of callers, and
+    /// need a `CallerNamespace` among the extensions of each request.
     pub fn http_routes(&self) -> axum::Router {
         let compatible =
             compat::routes(Arc::clone(&self.registry), Arc::clone(&self.api.lookup), self.dumps.clone());
@@ -286,7 +288,7 @@ impl Routing {
     /// Copies the current values of the catalog, the fleet and the engines into the exporter.
     pub fn refresh_metrics(&self) {
         let engine_states: Vec<_> = self.running_engines().iter().map(RunningEngine::state).collect();
-        self.metrics.refresh(&self.catalog, &self.fleet, &engine_states);
+        self.metrics.refresh(&self.catalog, &self.fleets, &engine_states);
         self.registry.refresh_metrics();
     }
 
@@ -341,11 +343,13 @@ impl Routing {
         deadline: Instant,
     ) -> Result<ExplainMissResponse, String> {
         let chain = self.usage.latest_miss(reason);
-        let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
-        let explaining = self
-            .api
-            .explainer
-            .explain(move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) }), deadline);
+        let (namespace, chain) =
+            chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
+        let explaining = self.api.explainer.explain(
+            namespace,
+            move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) }),
+            deadline,
+        );
         explaining.await.map_err(|error| error.to_string())
     }
 }

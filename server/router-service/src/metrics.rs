@@ -1,11 +1,12 @@
 //! Metrics of the router.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::router::{Miss, PromptTokens, SharingState};
 use hearth_router::catalog::{Catalog, EvictionCounts, PartitionKey, PartitionStats};
-use hearth_router::workers::Fleet;
 use hearth_service_common::metrics::latency::{
     LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
 };
@@ -13,24 +14,29 @@ use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::partition_names::served_name;
+use crate::node::OwnNode;
+use crate::tenancy::Fleets;
+use crate::tenancy::partition_names::served_name;
 
 /// Records lookups and placements.
 pub(crate) struct RouterMetrics {
     lookup_seconds: &'static LatencyHistogram,
     place_seconds: &'static LatencyHistogram,
-    models: BoundedLabel<String>,
-    /// The partitions whose gauges were set last.
-    exported_partitions: Mutex<Vec<PartitionKey>>,
+    node: Arc<OwnNode>,
+    /// Each namespace has its own labels, so that no tenant can use up those of the others.
+    models: Mutex<BTreeMap<NamespaceId, BoundedLabel<String>>>,
+    /// The partitions whose gauges were set last, each with the label of its model.
+    exported_partitions: Mutex<Vec<(PartitionKey, String)>>,
     catalog_bytes_max: usize,
 }
 
 impl RouterMetrics {
-    pub(crate) fn new(catalog_bytes_max: usize) -> Self {
+    pub(crate) fn new(node: Arc<OwnNode>, catalog_bytes_max: usize) -> Self {
         Self {
             lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
             place_seconds: PLACE_SECONDS.register(&[]),
-            models: BoundedLabel::default(),
+            node,
+            models: Mutex::default(),
             exported_partitions: Mutex::default(),
             catalog_bytes_max,
         }
@@ -45,8 +51,8 @@ impl RouterMetrics {
     }
 
     /// Counts the tokens that an engine has reported.
-    pub(crate) fn count_prompt_tokens(&self, model: &str, tokens: &PromptTokens) {
-        let model = self.model_label(model);
+    pub(crate) fn count_prompt_tokens(&self, namespace: NamespaceId, model: &str, tokens: &PromptTokens) {
+        let model = self.model_label(namespace, model);
         for (source, count) in
             [("engine", tokens.engine), ("hearth", tokens.hearth), ("computed", tokens.computed)]
         {
@@ -64,29 +70,31 @@ impl RouterMetrics {
     /// Counts the first missing block of a chain, if there is one.
     pub(crate) fn count_miss(&self, partition: &PartitionKey, miss: Option<&Miss>) {
         let Some(miss) = miss else { return };
-        let model = self.model_label(served_name(partition));
+        let model = self.model_label(partition.namespace(), served_name(partition));
         let reason = reason_label(miss.reason());
         counter!("hearth_router_misses_total", "model" => model, "reason" => reason).increment(1);
     }
 
     /// Copies the current values of the catalog, the fleet and the engines into the exporter.
-    pub(crate) fn refresh(&self, catalog: &Catalog, fleet: &Mutex<Fleet>, engine_states: &[SharingState]) {
+    pub(crate) fn refresh(&self, catalog: &Catalog, fleets: &Fleets, engine_states: &[SharingState]) {
         let mut exported = self.exported_partitions.lock();
-        for key in exported.drain(..) {
+        for (key, model) in exported.drain(..) {
             // The exporter keeps the last value of a gauge, so a former router would still report its index.
             if catalog.partition(&key).is_none() {
-                set_partition_gauges(&key, &PartitionStats::default());
+                set_partition_gauges(&key, &model, &PartitionStats::default());
             }
         }
         for partition in catalog.partitions() {
-            set_partition_gauges(partition.key(), &partition.stats());
-            exported.push(partition.key().clone());
+            let key = partition.key();
+            let model = self.node.display_name(key.namespace(), key.model());
+            set_partition_gauges(key, &model, &partition.stats());
+            exported.push((key.clone(), model));
         }
 
         let EvictionCounts { runs, copies } = catalog.evicted();
         counter!("hearth_router_evicted_runs_total").absolute(runs);
         counter!("hearth_router_evicted_blocks_total").absolute(copies);
-        gauge!("hearth_router_reserved_requests").set(fleet.lock().reservation_count() as f64);
+        gauge!("hearth_router_reserved_requests").set(fleets.reservation_count() as f64);
         set_budget("router", catalog.bytes(), self.catalog_bytes_max);
 
         let states =
@@ -98,8 +106,9 @@ impl RouterMetrics {
     }
 
     /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
-    fn model_label(&self, model: &str) -> Arc<str> {
-        self.models.value(model, || model.to_owned())
+    fn model_label(&self, namespace: NamespaceId, model: &str) -> Arc<str> {
+        let mut models = self.models.lock();
+        models.entry(namespace).or_default().value(model, || self.node.display_name(namespace, model))
     }
 }
 
@@ -182,9 +191,9 @@ pub fn describe_metrics() {
     );
 }
 
-fn set_partition_gauges(key: &PartitionKey, stats: &PartitionStats) {
+fn set_partition_gauges(key: &PartitionKey, model: &str, stats: &PartitionStats) {
     let labels = [
-        ("model", key.model().to_owned()),
+        ("model", model.to_owned()),
         ("tenant", key.tenant().to_owned()),
         ("lora", key.lora().unwrap_or_default().to_owned()),
         ("block_size", key.block_size().to_string()),

@@ -18,17 +18,16 @@ pub trait EvictionSource: Send + Sync {
     fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
 }
 
-/// The stores of all nodes, as far as the router needs them to carry out hints. Each call has at most 4,096 keys of the
-/// default namespace.
+/// The stores of all nodes, as far as the router needs them to carry out hints. Each call has at most 4,096 blocks.
 pub trait HintTarget: Send + Sync {
     /// Sets the retention of blocks on the nodes that store them.
-    fn retain(&self, keys: Vec<BlockKey>, retention: Retention) -> BoxFuture<'_, ()>;
+    fn retain(&self, blocks: Vec<BlockId>, retention: Retention) -> BoxFuture<'_, ()>;
 
     /// Demotes blocks on the nodes that store them.
-    fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()>;
+    fn demote(&self, blocks: Vec<BlockId>) -> BoxFuture<'_, ()>;
 
     /// Counts blocks as used by the request with this `trace`.
-    fn mark_used(&self, keys: &[BlockKey], trace: TraceParent);
+    fn mark_used(&self, blocks: Vec<BlockId>, trace: TraceParent);
 
     /// Carries out a prefetch, and returns the outcome for each block.
     fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>>;
@@ -37,6 +36,8 @@ pub trait HintTarget: Send + Sync {
 /// The part of a prefetch that concerns the blocks of one node.
 #[derive(Debug)]
 pub struct PrefetchCall {
+    /// The namespace of the blocks.
+    pub namespace: NamespaceId,
     /// The node that stores the blocks.
     pub source: NodeId,
     /// The blocks in the order of their prompt.
@@ -96,10 +97,27 @@ impl OwnNode {
 
     /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
     /// unknown block is empty.
-    pub(crate) fn eviction_records(&self, keys: &[BlockKey]) -> Vec<EvictionRecord> {
+    pub(crate) fn eviction_records(&self, namespace: NamespaceId, keys: &[BlockKey]) -> Vec<EvictionRecord> {
         let Some(source) = self.evictions.get() else { return vec![EvictionRecord::default(); keys.len()] };
-        let ids: Vec<BlockId> =
-            keys.iter().map(|&key| BlockId { namespace: NamespaceId::DEFAULT, key }).collect();
-        source.eviction_records(&ids)
+        source.eviction_records(&block_ids(namespace, keys))
     }
+
+    /// Whether a namespace exists. Before the node has joined its cluster, it assumes that all do.
+    pub(crate) fn has_namespace(&self, namespace: NamespaceId) -> bool {
+        self.cluster().is_none_or(|cluster| cluster.namespace_name(namespace).is_some())
+    }
+
+    /// Returns the name under which operators see a model. That of a tenant includes the namespace, as in `hearth status`.
+    pub(crate) fn display_name(&self, namespace: NamespaceId, model: &str) -> String {
+        if namespace == NamespaceId::DEFAULT {
+            return model.to_owned();
+        }
+        let name = self.cluster().and_then(|cluster| cluster.namespace_name(namespace));
+        format!("{model} ({})", name.unwrap_or_else(|| namespace.to_string()))
+    }
+}
+
+/// Returns the ids of the blocks with these keys in a namespace.
+pub(crate) fn block_ids(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<BlockId> {
+    keys.iter().map(|&key| BlockId { namespace, key }).collect()
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::router::{Chain, Miss, MissReason, PlacePromptRequest, PlacePromptResponse};
 use hearth_router::catalog::PartitionKey;
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
@@ -15,8 +16,8 @@ use parking_lot::Mutex;
 use prost::Message;
 use serde::Serialize;
 
-use crate::Clock;
-use crate::partition_names::served_name;
+use crate::node::OwnNode;
+use crate::tenancy::partition_names::served_name;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
 const ROWS_MAX: usize = 256;
@@ -38,7 +39,7 @@ const EXAMPLE_BYTES_MAX: usize = 1 << 20;
 /// Owns the tables, and adds the answered lookups and placements to them.
 pub(crate) struct RecentUsage {
     tables: Mutex<UsageTables>,
-    clock: Clock,
+    node: Arc<OwnNode>,
 }
 
 /// The tables of a router.
@@ -95,22 +96,27 @@ struct MissExample {
     /// The chain may contain a prompt, so it never leaves the node.
     #[serde(skip)]
     chain: Option<Arc<Chain>>,
+    #[serde(skip)]
+    namespace: NamespaceId,
 }
 
 impl SessionUsage {
-    fn new(session: &str, partition: &PartitionKey) -> Self {
-        Self {
-            name: session.chars().take(SESSION_CHARS_MAX).collect(),
-            model: served_name(partition).to_owned(),
-            ..Self::default()
-        }
+    fn new(session: &str, model: String) -> Self {
+        Self { name: session.chars().take(SESSION_CHARS_MAX).collect(), model, ..Self::default() }
     }
 }
 
 impl UsageTables {
     /// Keeps a miss and its chain as the console's example for this reason of misses, unless the current example is
     /// younger than `EXAMPLE_INTERVAL_MS`. A chain that is too large is left out.
-    fn record_miss(&mut self, miss: &Miss, chain: &Chain, model: &str, now_ms: u64) {
+    fn record_miss(
+        &mut self,
+        miss: &Miss,
+        chain: &Chain,
+        namespace: NamespaceId,
+        model: String,
+        now_ms: u64,
+    ) {
         if let Some(current) = self.examples.get(&miss.reason())
             && now_ms < current.at_ms + EXAMPLE_INTERVAL_MS
         {
@@ -118,14 +124,14 @@ impl UsageTables {
         }
         let chain =
             if chain.encoded_len() <= EXAMPLE_BYTES_MAX { Some(Arc::new(chain.clone())) } else { None };
-        let example = MissExample { model: model.to_owned(), at_ms: now_ms, miss: miss.clone(), chain };
+        let example = MissExample { model, at_ms: now_ms, miss: miss.clone(), chain, namespace };
         self.examples.insert(miss.reason(), example);
     }
 }
 
 impl RecentUsage {
-    pub(crate) fn new(clock: Clock) -> Self {
-        Self { tables: Mutex::default(), clock }
+    pub(crate) fn new(node: Arc<OwnNode>) -> Self {
+        Self { tables: Mutex::default(), node }
     }
 
     pub(crate) fn clear(&self) {
@@ -136,7 +142,7 @@ impl RecentUsage {
     pub(crate) fn unretained_prompt(&self) -> Option<String> {
         let tables = self.tables.lock();
         let UnretainedPrompt { model, excess_tokens, at_ms } = tables.unretained.as_ref()?;
-        let is_recent = self.clock.now_ms() < at_ms + ROW_LIFETIME_MS;
+        let is_recent = self.node.clock.now_ms() < at_ms + ROW_LIFETIME_MS;
         is_recent.then(|| format!("one of {model:?} exceeds the budget by {excess_tokens} tokens"))
     }
 
@@ -154,9 +160,9 @@ impl RecentUsage {
         self.record_chain(request.chain.as_ref(), partition, placed.miss.as_ref());
         let excess_tokens = request.tokens_over_retention_budget;
         if excess_tokens > 0 {
-            let model = served_name(partition).to_owned();
+            let model = self.model_of(partition);
             self.tables.lock().unretained =
-                Some(UnretainedPrompt { model, excess_tokens, at_ms: self.clock.now_ms() });
+                Some(UnretainedPrompt { model, excess_tokens, at_ms: self.node.clock.now_ms() });
         }
 
         let Some(plan) = &placed.plan else { return };
@@ -164,9 +170,11 @@ impl RecentUsage {
             return;
         }
         let key = session_id(partition, &request.session);
-        let now_ms = self.clock.now_ms();
+        let now_ms = self.node.clock.now_ms();
         let mut tables = self.tables.lock();
-        let row = tables.sessions.count(key, 1, now_ms, || SessionUsage::new(&request.session, partition));
+        let row = tables
+            .sessions
+            .count(key, 1, now_ms, || SessionUsage::new(&request.session, self.model_of(partition)));
         // The least recently used session is replaced first.
         row.rank = now_ms;
         row.value.instance.clone_from(&placed.instance);
@@ -178,8 +186,8 @@ impl RecentUsage {
     /// prefix, which ends at `miss`, and keeps the miss as an example.
     pub(crate) fn record_chain(&self, chain: Option<&Chain>, partition: &PartitionKey, miss: Option<&Miss>) {
         let Some(chain) = chain else { return };
-        let model = served_name(partition);
-        let now_ms = self.clock.now_ms();
+        let model = self.model_of(partition);
+        let now_ms = self.node.clock.now_ms();
 
         // Hashing a long prompt again is expensive. Such a prompt is therefore hashed only with a probability of 1 in
         // `weight`, and then counts as `weight` requests.
@@ -195,13 +203,13 @@ impl RecentUsage {
             let key = hash ^ session_id(partition, "");
             let tokens = blocks as u64 * u64::from(partition.block_size());
             tables.prefixes.count(key, weight, now_ms, || PrefixUsage {
-                model: model.to_owned(),
+                model: model.clone(),
                 hash: format!("{hash:#018x}"),
                 tokens,
             });
         }
         if let Some(miss) = miss {
-            tables.record_miss(miss, chain, model, now_ms);
+            tables.record_miss(miss, chain, partition.namespace(), model, now_ms);
         }
     }
 
@@ -210,10 +218,9 @@ impl RecentUsage {
     pub(crate) fn report(&self, partitions: impl Iterator<Item = PartitionKey>) -> UsageReport {
         let mut workers = BTreeMap::new();
         for partition in partitions {
-            let model = served_name(&partition).to_owned();
-            *workers.entry(model).or_default() += 1;
+            *workers.entry(self.model_of(&partition)).or_default() += 1;
         }
-        let now_ms = self.clock.now_ms();
+        let now_ms = self.node.clock.now_ms();
         let tables = self.tables.lock();
         UsageReport {
             now_ms,
@@ -224,15 +231,25 @@ impl RecentUsage {
         }
     }
 
-    /// Returns the chain of the latest miss with this reason; `None` if the chain has expired or was too large to keep.
-    pub(crate) fn latest_miss(&self, reason: MissReason) -> Option<Arc<Chain>> {
-        self.tables.lock().examples.get(&reason)?.chain.clone()
+    /// Returns the namespace and the chain of the latest miss with this reason; `None` if the chain has expired or was too
+    /// large to keep.
+    pub(crate) fn latest_miss(&self, reason: MissReason) -> Option<(NamespaceId, Arc<Chain>)> {
+        let tables = self.tables.lock();
+        let example = tables.examples.get(&reason)?;
+        Some((example.namespace, example.chain.clone()?))
     }
 
-    /// Drops the examples whose lifetime has ended, so that no prompt stays in memory for long.
+    /// Drops the examples whose lifetime has ended or whose namespace is deleted, so that no prompt stays in memory for long.
     pub(crate) fn expire_miss_examples(&self) {
-        let now_ms = self.clock.now_ms();
-        self.tables.lock().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
+        let now_ms = self.node.clock.now_ms();
+        self.tables.lock().examples.retain(|_, example| {
+            now_ms < example.at_ms + ROW_LIFETIME_MS && self.node.has_namespace(example.namespace)
+        });
+    }
+
+    /// Returns the name under which the console shows the model of a partition.
+    fn model_of(&self, partition: &PartitionKey) -> String {
+        self.node.display_name(partition.namespace(), served_name(partition))
     }
 }
 

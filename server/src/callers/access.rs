@@ -1,6 +1,7 @@
 //! Who may use which call. Each call belongs to a group, and a role has access to some groups. A call without a group is
 //! refused, so a new one needs a rule here.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
@@ -19,7 +20,7 @@ pub(crate) enum CallGroup {
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
-    /// The list of the router's workers, which reveals no prompt.
+    /// The lists of the workers and the served models of the caller's namespace, which reveal no prompt.
     Workers,
     /// Calls that steer requests, or reveal whether a prompt is cached: lookups, placements, hints, reports and dumps.
     Routing,
@@ -92,7 +93,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),
     ("/hearth.router.v1.Engines/ListLayouts", Blocks),
     ("/hearth.router.v1.Engines/GetEpochs", Blocks),
-    ("/hearth.router.v1.Engines/ListModels", Status),
+    ("/hearth.router.v1.Engines/ListModels", Workers),
     ("/hearth.router.v1.Engines/ReportEngine", Blocks),
     ("/hearth.router.v1.Router/ExplainMiss", Router),
     ("/hearth.router.v1.Router/HintPrompt", Router),
@@ -167,12 +168,24 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
         Some(CertificateRole::Operator) => group != Membership,
         Some(CertificateRole::Router) => matches!(group, Public | Nodes | Workers | Router | Salts | Status),
         Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Workers | Status),
-        // The router knows only the engines of the default namespace, so only their certificates may call it.
-        Some(role @ CertificateRole::Tenant(_)) => match role.tenant() {
-            None => matches!(group, Public | Nodes | Blocks | Workers | Router),
-            Some(_) => matches!(group, Public | Nodes | Blocks),
-        },
+        Some(CertificateRole::TenantRouter(_)) => matches!(group, Public | Nodes | Workers | Router | Salts),
+        Some(CertificateRole::Tenant(_)) => matches!(group, Public | Nodes | Blocks | Workers | Router),
     }
+}
+
+/// Returns whether a role may name any namespace in a call of a group. All other callers work in that of their certificate.
+fn may_name_namespace(role: &CertificateRole, group: CallGroup) -> bool {
+    match role {
+        CertificateRole::Node | CertificateRole::Operator => true,
+        CertificateRole::Reader => group != Router,
+        CertificateRole::Router | CertificateRole::TenantRouter(_) | CertificateRole::Tenant(_) => false,
+    }
+}
+
+/// Returns the namespace that a request names in its header.
+fn named_namespace(request: &Request) -> Option<Cow<'_, str>> {
+    let header = request.headers().get(NamespaceId::HEADER)?;
+    Some(String::from_utf8_lossy(header.as_bytes()))
 }
 
 /// Decides about calls. Clones share the cluster, which is known once the node belongs to one.
@@ -210,17 +223,18 @@ impl AccessControl {
     }
 
     /// Checks that the caller of a request has access to the requested path, and returns the namespace in which the call
-    /// works: that of a tenant's certificate, or else the default namespace.
+    /// works: that of a tenant's certificate, the one that an operator names, or else the default namespace.
     ///
     /// # Errors
-    /// [`AccessError`]: the caller has no access.
+    /// [`AccessError`]: the caller has no access, or the namespace does not exist.
     pub(crate) fn check(&self, request: &Request) -> Result<NamespaceId, AccessError> {
         let Some(peer) = request.extensions().get::<HttpPeer>() else {
             return Err(AccessError::not_allowed("the caller is unknown"));
         };
+        let named = named_namespace(request);
         // Without TLS no caller has an identity, and every caller has all permissions.
         if !peer.has_tls {
-            return Ok(NamespaceId::DEFAULT);
+            return self.find_namespace(named.as_deref());
         }
         let path = request.uri().path();
         let group = group_of(path);
@@ -244,7 +258,24 @@ impl AccessControl {
                 "a certificate with the role {name} has no access to {path}; use one with {needed_role}"
             )));
         }
-        self.namespace(&role)
+
+        let Some(named) = named else { return self.find_namespace(role.tenant()) };
+        let own_name = role.tenant().unwrap_or(NamespaceId::DEFAULT_NAME);
+        // This check comes first, so that the refusal does not reveal whether the namespace exists (INV-TENANT).
+        if named != own_name && !may_name_namespace(&role, group) {
+            return Err(AccessError::not_allowed(format!(
+                "this certificate works only in the namespace {own_name:?}; name no other one, or use the certificate \
+                 of an operator"
+            )));
+        }
+        self.find_namespace(Some(&named))
+    }
+
+    /// Whether the lists that an accepted call returns cover all namespaces. That needs access to the cluster's status, and
+    /// the call must name no namespace.
+    pub(crate) fn covers_all_namespaces(&self, request: &Request) -> bool {
+        let peer = request.extensions().get::<HttpPeer>();
+        named_namespace(request).is_none() && peer.is_some_and(|peer| self.may_read_names(peer))
     }
 
     /// Whether a role keeps its access of 0.1.0. Nodes of that release refuse the role `router`, so gateways need their
@@ -266,13 +297,13 @@ impl AccessControl {
                 role.name()
             )));
         }
-        self.namespace(role)
+        self.find_namespace(role.tenant())
     }
 
-    /// Returns the namespace of a tenant, and the default namespace for every other role. A node without a cluster
-    /// knows only the default namespace.
-    fn namespace(&self, role: &CertificateRole) -> Result<NamespaceId, AccessError> {
-        let Some(name) = role.tenant() else { return Ok(NamespaceId::DEFAULT) };
+    /// Returns the namespace with this name, and the default namespace for no name. A node without a cluster knows only the
+    /// default namespace, and serves none of its data.
+    fn find_namespace(&self, name: Option<&str>) -> Result<NamespaceId, AccessError> {
+        let Some(name) = name else { return Ok(NamespaceId::DEFAULT) };
         let Some(cluster) = self.cluster.get() else { return Ok(NamespaceId::DEFAULT) };
         let Some(namespace) = cluster.find_namespace(name) else {
             let detail = format!(
@@ -319,7 +350,8 @@ mod tests {
             (Some(CertificateRole::Router), &[Public, Nodes, Workers, Router, Salts, Status]),
             (Some(CertificateRole::Reader), &[Public, Nodes, Workers, Status]),
             (Some(tenant("default")), &[Public, Nodes, Blocks, Workers, Router]),
-            (Some(tenant("a")), &[Public, Nodes, Blocks]),
+            (Some(tenant("a")), &[Public, Nodes, Blocks, Workers, Router]),
+            (Some(CertificateRole::TenantRouter("a".into())), &[Public, Nodes, Workers, Router, Salts]),
         ] {
             let allowed: Vec<CallGroup> =
                 groups.into_iter().filter(|group| has_access(role.as_ref(), *group)).collect();

@@ -4,7 +4,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use hearth_daemon::http::HttpPeer;
-use hearth_service_common::grpc::request::{CallerAddress, CallerNamespace};
+use hearth_service_common::grpc::request::{AllNamespaces, CallerAddress, CallerNamespace};
 use hearth_service_common::grpc::status::refused;
 use tonic::metadata::MetadataMap;
 
@@ -31,6 +31,9 @@ pub(crate) async fn authorize(
         Err(error) => return refused(error.reason, error.detail).into_http(),
     };
     request.extensions_mut().insert(CallerNamespace(namespace));
+    if access.covers_all_namespaces(&request) {
+        request.extensions_mut().insert(AllNamespaces);
+    }
     if let Some(peer) = request.extensions().get::<HttpPeer>() {
         let address = CallerAddress(peer.address.ip());
         request.extensions_mut().insert(address);

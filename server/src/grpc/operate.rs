@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use hearth_cluster::{Cluster, OperateError, ProposeError};
 use hearth_proto::v1::operate_server::Operate;
-use hearth_proto::{NodeId, v1};
-use hearth_service_common::grpc::request::{deadline_of, refresh_deadline_of};
+use hearth_proto::{NamespaceId, NodeId, v1};
+use hearth_service_common::grpc::request::{deadline_of, namespace_of, refresh_deadline_of};
 use hearth_service_common::grpc::status::{self, malformed, refused};
 use tonic::{Request, Response, Status};
 
@@ -203,7 +203,14 @@ impl Operate for OperateService {
         request: Request<v1::ReadSaltSecretRequest>,
     ) -> Result<Response<v1::ReadSaltSecretResponse>, Status> {
         let secret = self.cluster.salt_secret(deadline_of(request.metadata())).await;
-        let secret = secret.map_err(|error| status_of(&error))?;
+        let mut secret = secret.map_err(|error| status_of(&error))?;
+        // A tenant's gateway must not be able to compute the salts in other namespaces (INV-TENANT).
+        let namespace = namespace_of(&request);
+        if namespace != NamespaceId::DEFAULT {
+            let material = [&secret[..], &namespace.0.to_le_bytes()].concat();
+            secret =
+                blake3::derive_key("hearth 2027-01 salt secret of a namespace", &material).to_vec().into();
+        }
         Ok(Response::new(v1::ReadSaltSecretResponse { secret }))
     }
 

@@ -18,6 +18,7 @@ use axum::{Json, Router};
 use hearth_daemon::http::{HttpPeer, OwnHosts, refuse_web_pages};
 use hearth_daemon::telemetry::{LogLevel, without_names};
 use hearth_router_service::Routing;
+use hearth_service_common::grpc::request::CallerNamespace;
 use hearth_service_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
@@ -148,9 +149,12 @@ async fn offload(State(threads): State<Handle>, request: Request, next: Next) ->
 }
 
 /// Middleware that refuses calls to which the role of the caller has no access.
-async fn authorize(State(access): State<AccessControl>, request: Request, next: Next) -> Response {
+async fn authorize(State(access): State<AccessControl>, mut request: Request, next: Next) -> Response {
     match access.check(&request) {
-        Ok(_) => next.run(request).await,
+        Ok(namespace) => {
+            request.extensions_mut().insert(CallerNamespace(namespace));
+            next.run(request).await
+        }
         Err(error) if request.uri().path() == "/" => {
             (StatusCode::FORBIDDEN, format!("{error}\n{}", console::CERTIFICATE_HINT)).into_response()
         }

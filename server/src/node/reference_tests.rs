@@ -124,33 +124,34 @@ fn every_call_has_a_rule() {
 
 #[test]
 fn permissions_page_is_current() {
-    let tenant = |name: &str| CertificateRole::Tenant(name.into());
     let roles = [
         CertificateRole::Node,
         CertificateRole::Operator,
         CertificateRole::Router,
+        CertificateRole::TenantRouter("team-a".into()),
         CertificateRole::Reader,
-        tenant("default"),
-        tenant("team-a"),
+        CertificateRole::Tenant("team-a".into()),
     ];
     let rows = CALLS.iter().map(|(call, group)| {
         let access = |role| if has_access(role, *group) { "yes" } else { "" }.to_owned();
-        let [node, operator, router, reader, default, tenant] =
+        let [node, operator, router, tenant_router, reader, tenant] =
             roles.each_ref().map(|role| access(Some(role)));
-        [code(call), node, operator, router, reader, default, tenant, access(None)]
+        [code(call), node, operator, router, tenant_router, reader, tenant, access(None)]
     });
     let calls = table(
-        ["Call", "node", "operator", "router", "reader", "namespace/default", "other namespaces", "none"],
+        ["Call", "node", "operator", "router", "router/NAME", "reader", "namespace/NAME", "none"],
         rows,
     );
     check_page(
         "permissions.md",
         &format!(
             "# Permissions\n\nWhat the owner of a certificate may call, by the role in its URI (`hearth://node`, \
-             `hearth://operator`, `hearth://router`, `hearth://reader`, `hearth://namespace/NAME`). \
+             `hearth://operator`, `hearth://router`, `hearth://router/NAME`, `hearth://reader`, `hearth://namespace/NAME`). \
              `none` is a client without a certificate, or \
              with one that names no role. [Security](../operations/security.md) explains how to issue certificates. Blocks over \
-             the data port follow the rule of `/hearth.v1.Directory/LookupBlocks`.\n\n{calls}"
+             the data port follow the rule of `/hearth.v1.Directory/LookupBlocks`.\n\n\
+             A call works in the namespace of its certificate, or else in the default one. Only nodes, operators and readers may \
+             name another one, in the header `hearth-namespace`.\n\n{calls}"
         ),
     );
 }

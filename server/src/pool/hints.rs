@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use hearth_pool::{Host, PrefetchTarget};
 use hearth_proto::v1::PrefetchOutcome;
-use hearth_proto::{BlockId, BlockKey, NamespaceId, Retention, TraceParent};
+use hearth_proto::{BlockId, Retention, TraceParent};
 use hearth_router_service::{HintTarget, PrefetchCall};
 use hearth_store::LocalTier;
 
@@ -17,16 +17,16 @@ pub(crate) struct PoolHints {
 }
 
 impl HintTarget for PoolHints {
-    fn retain(&self, keys: Vec<BlockKey>, retention: Retention) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.pool.ranks.retain_everywhere(&ids_of(&keys), retention).await })
+    fn retain(&self, blocks: Vec<BlockId>, retention: Retention) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.pool.ranks.retain_everywhere(&blocks, retention).await })
     }
 
-    fn demote(&self, keys: Vec<BlockKey>) -> BoxFuture<'_, ()> {
-        Box::pin(async move { self.pool.ranks.demote_everywhere(&ids_of(&keys)).await })
+    fn demote(&self, blocks: Vec<BlockId>) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.pool.ranks.demote_everywhere(&blocks).await })
     }
 
-    fn mark_used(&self, keys: &[BlockKey], trace: TraceParent) {
-        self.pool.ranks.mark_used_everywhere(ids_of(keys), trace);
+    fn mark_used(&self, blocks: Vec<BlockId>, trace: TraceParent) {
+        self.pool.ranks.mark_used_everywhere(blocks, trace);
     }
 
     fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>> {
@@ -37,15 +37,11 @@ impl HintTarget for PoolHints {
                 outcomes = host.prefetch_on_source(&call).await.unwrap_or_default();
             } else if let Some(node) = host.node(call.destination) {
                 let target = PrefetchTarget { node, tier: LocalTier::Host };
-                let ids = ids_of(&call.keys);
+                let ids = call.keys.iter().map(|&key| BlockId { namespace: call.namespace, key }).collect();
                 outcomes = self.pool.prefetcher.prefetch(ids, &target, Some(call.trace), call.deadline).await;
             }
             outcomes.resize(call.keys.len(), PrefetchOutcome::Failed);
             outcomes
         })
     }
-}
-
-fn ids_of(keys: &[BlockKey]) -> Vec<BlockId> {
-    keys.iter().map(|&key| BlockId { namespace: NamespaceId::DEFAULT, key }).collect()
 }

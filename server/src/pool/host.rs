@@ -14,7 +14,7 @@ use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::{BlockId, NodeId, TraceParent, v1};
 use hearth_router_service::PrefetchCall;
-use hearth_service_common::peers::open_channel;
+use hearth_service_common::peers::{open_channel, request_in};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -52,11 +52,12 @@ impl ClusterHost {
     /// Sends a prefetch of the router to the node with the blocks. Returns the outcome for each block; `None` if the node
     /// does not answer in time.
     pub(crate) async fn prefetch_on_source(&self, call: &PrefetchCall) -> Option<Vec<v1::PrefetchOutcome>> {
-        let mut request = Request::new(v1::PrefetchBlocksRequest {
+        let message = v1::PrefetchBlocksRequest {
             keys: call.keys.iter().map(|key| key.0.to_vec().into()).collect(),
             node_id: call.destination.0,
             tier: v1::Tier::Host.into(),
-        });
+        };
+        let mut request = request_in(&self.cluster, call.namespace, message)?;
         let timeout = call.deadline.saturating_duration_since(Instant::now());
         request.set_timeout(timeout);
         request.metadata_mut().insert(TraceParent::HEADER, call.trace.to_string().parse().ok()?);

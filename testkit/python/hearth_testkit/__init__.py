@@ -6,5 +6,16 @@ contains this package, because the benchmarks of `hearth_agents` use its ports.
 
 from .nodes import RARE_HEARTBEATS, Node, running_cluster, start_node, until
 from .ports import free_events_port, free_port, free_ports
+from .tenants import Certificates
 
-__all__ = ["RARE_HEARTBEATS", "Node", "free_events_port", "free_port", "free_ports", "running_cluster", "start_node", "until"]
+__all__ = [
+    "RARE_HEARTBEATS",
+    "Certificates",
+    "Node",
+    "free_events_port",
+    "free_port",
+    "free_ports",
+    "running_cluster",
+    "start_node",
+    "until",
+]

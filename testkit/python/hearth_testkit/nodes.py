@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from .ports import free_port, free_ports
+from .tenants import NEIGHBOUR, TENANT, Certificates, client_context
 
 WAIT_SECONDS_MAX = 120
 """Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
@@ -39,11 +40,13 @@ class Node:
         data_host: str = "127.0.0.1",
         ports: Sequence[int] = (),
         flags: Sequence[str] = (),
+        certificates: Certificates | None = None,
     ) -> None:
         """Describes a node, and does not start it. The log is beside `data_dir`.
 
         `nvme_capacity` must be `None` if other flags name the slabs. `ports` are those for gRPC, blocks and HTTP; by default they
-        are free ones. `flags` are added to the command.
+        are free ones. `flags` are added to the command. With `certificates`, the node uses TLS and has two tenants, and the
+        methods work in the namespace of the first one.
         """
         control_port, self.data_port, self.http_port = ports or free_ports(3)
         self.addr = f"127.0.0.1:{control_port}"
@@ -68,8 +71,15 @@ class Node:
         self.environment: Mapping[str, str] = os.environ
         self._process: subprocess.Popen[bytes] | None = None
 
+        self.certificates = certificates
+        self.operator_flags = [self.addr_flag, "--deadline-ms=30000"]
+        """The flags with which `hearth` may do everything."""
+        if certificates:
+            self.use_tls(certificates.node)
+            self.operator_flags.append(f"--tls-dir={certificates.operator}")
+
     def use_tls(self, tls_dir: Path) -> None:
-        """Gives the node a folder with certificates for its next start. The methods that call the node do not support TLS."""
+        """Gives the node a folder with certificates for its next start. The methods that call it need `certificates`."""
         self._probe = f"127.0.0.1:{free_port()}"
         self.flags += [f"--tls-dir={tls_dir}", f"--probe-listen={self._probe}"]
 
@@ -78,6 +88,9 @@ class Node:
         self.begin()
         try:
             self.wait()
+            if self.certificates:
+                for namespace in (TENANT, NEIGHBOUR):
+                    self._run_as_operator("namespace", "put", namespace)
         except BaseException:
             self.kill()
             raise
@@ -115,13 +128,17 @@ class Node:
         actual_status = self._process.wait(WAIT_SECONDS_MAX)
         assert actual_status == status, f"hearthd has ended with {actual_status}; {self._end_of_log()}"
 
+    def call(self, path: str, body: object = None, tls_dir: Path | None = None) -> Any:
+        """Returns the JSON of the response to a GET request, or with a `body` to a POST request.
+
+        `tls_dir` has the caller's certificate, by default that of the tenant's engines. Raises `HTTPError` for a refusal.
+        """
+        return json.loads(self._read(path, body, tls_dir or (self.certificates and self.certificates.engine)))
+
     def lookup(self, model: str, tokens: list[int], **fields: str) -> dict[str, Any]:
         """Returns the router's answer to `/v1/lookup`; empty if it knows no such model. `fields` are those of the chain."""
-        body = json.dumps({"chain": {"model": model, "token_ids": tokens, **fields}}).encode()
-        request = urllib.request.Request(f"http://{self.http}/v1/lookup", body, {"content-type": "application/json"})
         try:
-            with urllib.request.urlopen(request, timeout=30) as response:
-                return json.load(response)
+            return self.call("/v1/lookup", {"chain": {"model": model, "token_ids": tokens, **fields}})
         except urllib.error.HTTPError as error:
             assert error.code == 404, error.read()
             return {}
@@ -139,14 +156,13 @@ class Node:
 
     def models(self) -> dict[str, dict[str, Any]]:
         """Returns the served models with their engines and tokens, by their first names. The node must be the router."""
-        with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
-            return {model["name"]: model for model in json.load(response)["models"] if not model["is_alias"]}
+        models = self.call("/console/router", tls_dir=self.certificates and self.certificates.operator)["models"]
+        return {model["name"]: model for model in models if not model["is_alias"]}
 
     def read_metrics(self) -> list[str]:
         """Returns the lines of `/metrics`, which include everything that has happened before the call."""
         time.sleep(METRICS_AGE_SECONDS_MAX)
-        with urllib.request.urlopen(f"http://{self.http}/metrics", timeout=30) as response:
-            return response.read().decode().splitlines()
+        return self._read("/metrics", None, self.certificates and self.certificates.operator).splitlines()
 
     def count_lookups(self, index: str = "directory") -> int:
         """Returns how many lookups of blocks the node has answered. Those of puts have the `index` "put"."""
@@ -155,28 +171,17 @@ class Node:
 
     def findings(self) -> dict[str, str]:
         """Returns the facts and the fix of each finding of `hearth status`, by its code."""
-        command = [str(self.program.with_name("hearth")), "status", self.addr_flag, "--deadline-ms=30000", "-o", "json"]
-        status = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+        status = json.loads(self._run_as_operator("status", "-o", "json"))
         return {finding["code"]: f"{finding['facts']}; {finding['fix']}" for finding in status["findings"]}
 
     def purge(self, model: str) -> None:
         """Purges a served name, and waits until its blocks are revoked."""
-        command = [str(self.program.with_name("hearth")), "purge", "--model", model, self.addr_flag, "--deadline-ms=30000"]
-        subprocess.run(command, check=True)
+        self._run_as_operator("purge", "--model", model, "--namespace", TENANT if self.certificates else "default")
 
     def engines_to_empty(self, model: str) -> list[str]:
         """Returns the engines of a served name whose own caches may have blocks from before a purge."""
-        command = [
-            str(self.program.with_name("hearth")),
-            "purge",
-            "--status",
-            self.addr_flag,
-            "--deadline-ms=30000",
-            "-o",
-            "json",
-        ]
         # The exit status is 1 while the nodes write zeros.
-        status = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout)
+        status = json.loads(self._run_as_operator("purge", "--status", "-o", "json", check=False))
         return [engine["name"] for engine in status["engines_to_empty"] if engine["model"] == model]
 
     @property
@@ -203,6 +208,17 @@ class Node:
         """Resumes the process."""
         assert self._process is not None
         self._process.send_signal(signal.SIGCONT)
+
+    def _read(self, path: str, body: object, tls_dir: Path | None) -> str:
+        data = None if body is None else json.dumps(body).encode()
+        url = f"{'https' if tls_dir else 'http'}://{self.http}{path}"
+        request = urllib.request.Request(url, data, {"content-type": "application/json"})
+        with urllib.request.urlopen(request, timeout=30, context=tls_dir and client_context(tls_dir)) as response:
+            return response.read().decode()
+
+    def _run_as_operator(self, *arguments: str, check: bool = True) -> bytes:
+        command = [str(self.program.with_name("hearth")), *arguments, *self.operator_flags]
+        return subprocess.run(command, stdout=subprocess.PIPE, check=check).stdout
 
     def _is_ready(self) -> bool:
         try:

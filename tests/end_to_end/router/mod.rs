@@ -1,7 +1,7 @@
 //! Tests of the router, which every node makes available.
 
 mod cli;
-mod engine;
+pub(crate) mod engine;
 mod explain;
 mod hints;
 mod indexer;

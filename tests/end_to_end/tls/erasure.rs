@@ -202,10 +202,6 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
         token_ids: prompt.clone(),
         ..Default::default()
     };
-    assert!(matches!(alice.routing().lookup(chain(""), None).await, Err(RouteError::Refused { .. })));
-    for client in &clients {
-        assert!(matches!(client.engines().served_models().await, Err(CallError::Refused { .. })));
-    }
 
     // An engine of another namespace with the same layout finds nothing.
     default
@@ -221,24 +217,6 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
     ));
 
     hearth(&node.control_address(), &[&tls, "status"]).assert_printed(0, "m (alice)");
-
-    // The router takes no KV events from a tenant, even under the name of a process that it follows.
-    let offer =
-        router::ReportEngineRequest { event_block_tokens: 16, ..report_of("d", Some(engine_layout(1))) };
-    let next_event_seq = async |client: &Client| {
-        client
-            .engines()
-            .report(offer.clone(), Some(TIMEOUT))
-            .await
-            .expect("the report is valid")
-            .next_event_seq
-    };
-    wait_until("the router follows the engine", async || next_event_seq(default).await.is_some()).await;
-    assert_eq!(next_event_seq(alice).await, None);
-    let batches = router::EventBatches { payloads: vec![vec![0].into()], ..Default::default() };
-    let events = router::ReportEngineRequest { event_batches: Some(batches), ..offer.clone() };
-    assert!(alice.engines().report(events, Some(TIMEOUT)).await.is_err());
-    assert_eq!(next_event_seq(default).await, Some(0));
 
     // A tenant cannot add other blocks to the purge of a model by registering their tag under its name.
     let models = vec!["other".to_owned()];

@@ -6,6 +6,7 @@ mod erasure;
 mod issuing;
 mod permissions;
 mod removed_nodes;
+mod routing;
 mod settings;
 
 use std::path::Path;

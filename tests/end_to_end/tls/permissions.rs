@@ -68,8 +68,9 @@ async fn every_role_has_exactly_the_documented_permissions() {
         (issue("hearth://node"), 0, ""),
         (issue("hearth://operator"), 1, ""),
         (issue("hearth://router"), 2, "use one with hearth://namespace/NAME"),
-        (issue("hearth://reader"), 3, "use one with hearth://namespace/NAME"),
-        (issue("hearth://namespace/default"), 4, ""),
+        (issue("hearth://router/team-a"), 3, "use one with hearth://namespace/NAME"),
+        (issue("hearth://reader"), 4, "use one with hearth://namespace/NAME"),
+        (issue("hearth://namespace/default"), 5, ""),
         (issue("hearth://namespace/team-a"), 5, ""),
         (anonymous, 6, "CertificateRequired"),
         (issue("spiffe://cluster/engine"), 6, "which is no role: issue one"),
@@ -162,6 +163,7 @@ async fn a_forwarded_call_has_the_permissions_of_its_caller() {
     assert_eq!(grpc_status(connect(&gateway, other.control_port).await, lookup).await, Code::InvalidArgument);
     assert!(is_refused_by_http(connect(&gateway, other.http_port).await, "/register").await);
 
+    // This namespace does not exist.
     let tenant = authority.issue_to_tenant("team-a").expect("a certificate is issued");
     let tenant = raw_client(tenant.path());
     assert!(is_refused_by_http(connect(&tenant, other.http_port).await, "/query").await);

@@ -1,7 +1,8 @@
 """One test for each promise of agents' hints, for any engine. Each has a control without the hint.
 
 Requests go through the gateway to two engines on one host. The memory and the disk of its node are full, and have the ratio
-1:32, as in the guides. The tiny model has one token for each byte of text.
+1:32, as in the guides. The engines and the gateway belong to a tenant, and use TLS. The tiny model has one token for each byte
+of text.
 """
 
 import json
@@ -19,13 +20,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, ClassVar
+from urllib.error import HTTPError
 
 import httpx
 import pytest
 from text_model import write_model
 
 import hearth
-from hearth_testkit import RARE_HEARTBEATS, Node, free_port, start_node, until
+from hearth_testkit import RARE_HEARTBEATS, Certificates, Node, free_port, start_node, until
 
 MODEL = "served"
 MEMORY_MIB = 128
@@ -200,9 +202,12 @@ class HintScenarios(ABC):
         write_model(folder / "model")
         (folder / "model" / "chat_template.jinja").write_text(TEMPLATE)
         with ExitStack() as cleanup:
-            cleanup.enter_context(pytest.MonkeyPatch.context()).setenv("HEARTH_SOCKET_DIR", str(folder))
+            certificates = Certificates(hearthd.with_name("hearth"), folder / "certificates")
+            environment = cleanup.enter_context(pytest.MonkeyPatch.context())
+            environment.setenv("HEARTH_SOCKET_DIR", str(folder))
+            environment.setenv("HEARTH_TLS_DIR", str(certificates.engine))
             capacities = {"host_capacity": f"{MEMORY_MIB}MiB", "nvme_capacity": f"{DISK_MIB}MiB"}
-            node = start_node(hearthd, folder / "node", flags=RARE_HEARTBEATS, **capacities)
+            node = start_node(hearthd, folder / "node", flags=RARE_HEARTBEATS, certificates=certificates, **capacities)
             cleanup.callback(node.kill)
 
             servers = {}
@@ -217,6 +222,7 @@ class HintScenarios(ABC):
 
             listen = f"127.0.0.1:{free_port()}"
             command = [hearthd.with_name("hearth-gateway"), "--listen", listen, "--addr", node.addr]
+            command.append(f"--tls-dir={certificates.gateway}")
             # On a busy machine, the router would miss its default timeout.
             command.append("--router-timeout-ms=60000")
             command += [f"--engine={name}={server.url}" for name, server in servers.items()]
@@ -240,6 +246,18 @@ class HintScenarios(ABC):
         site.flood(DISK_MIB + 2 * MEMORY_MIB)
         assert site.stored(marked, "host") == 0, "memory is for the blocks in use"
         assert [site.load(prompt) >= 1_024 for prompt in (marked, expired, unmarked)] == [True, False, False]
+
+    def test_another_tenant_can_neither_see_nor_demote_a_prompt(self, site: Site):
+        prompt = site.store(user(text(1_024)))
+        chain = {"model": MODEL, "token_ids": site.tokens_of(prompt)}
+        neighbour = site.node.certificates.neighbour
+        for path, fields in (("/v1/lookup", {}), ("/v1/place", {}), ("/v1/explain", {}), ("/v1/hint", {"demote_from": 0})):
+            with pytest.raises(HTTPError) as refusal:
+                site.node.call(path, {"chain": chain, **fields}, neighbour)
+            assert refusal.value.code == 404 and "served names: []" in refusal.value.read().decode()
+        assert site.node.call("/workers", tls_dir=neighbour) == []
+        site.flood(2 * MEMORY_MIB)
+        assert site.load(prompt) >= 1_024
 
     def test_the_system_prompt_is_evicted_last(self, site: Site):
         starts = [[{"role": role, "content": text(1_024)}] for role in ("system", "user")]
@@ -300,7 +318,11 @@ class HintScenarios(ABC):
 
         assert overtakes("first")
         assert not overtakes("second")
-        until(lambda: "of model served (it ignores the priorities" in site.node.findings().get("engine_limited", ""))
+        until(
+            lambda: (
+                "of model served in namespace team-a (it ignores the priorities" in site.node.findings().get("engine_limited", "")
+            )
+        )
         named = re.findall(r"127\.0\.0\.1:\d+", site.node.findings()["engine_limited"])
         assert named == [site.engines["second"].removeprefix("http://")]
 
@@ -336,7 +358,7 @@ class HintScenarios(ABC):
     def test_the_router_sees_requests_that_bypass_it(self, site: Site):
         def count_decode_times() -> int:
             request = {"chain": {"model": MODEL, "token_ids": [1]}, "explain": True, "dry_run": True}
-            candidates = site.http.post(f"http://{site.node.http}/v1/place", json=request).json()["candidates"]
+            candidates = site.node.call("/v1/place", request)["candidates"]
             assert len(candidates) == len(site.engines)
             return len({candidate["terms"]["decode_s"] for candidate in candidates})
 
@@ -352,8 +374,10 @@ class HintScenarios(ABC):
             return sorted(worker["gpu_blocks"] * found["block_size"] for worker in found.get("workers", []))
 
         def are_followed() -> bool:
-            workers = site.http.get(f"http://{site.node.http}/workers")
-            return workers.is_success and [worker["status"] for worker in workers.json()] == ["active", "active"]
+            try:
+                return [worker["status"] for worker in site.node.call("/workers")] == ["active", "active"]
+            except HTTPError:
+                return False
 
         site.flush()
         prompt = user(text(1_024))
@@ -383,8 +407,8 @@ class HintScenarios(ABC):
 
         folder = site.node.data_dir.with_name("cold")
         folder.mkdir()
-        flags = ["--cold", *RARE_HEARTBEATS]
-        cold = start_node(site.node.program, folder, join=site.node.addr, nvme_capacity=f"{2 * DISK_MIB}MiB", flags=flags)
+        options = {"flags": ["--cold", *RARE_HEARTBEATS], "certificates": site.node.certificates}
+        cold = start_node(site.node.program, folder, join=site.node.addr, nvme_capacity=f"{2 * DISK_MIB}MiB", **options)
         try:
             site.flood(DISK_MIB + 2 * MEMORY_MIB)
             until(lambda: self._nodes_with(site, prompt) == {2})

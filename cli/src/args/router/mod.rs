@@ -83,7 +83,7 @@ pub(crate) struct ChainArgs {
     /// Served name of the model.
     #[arg(long, value_name = "NAME")]
     model: String,
-    /// Tenant of the workers. Default: `default`.
+    /// Routing group of registered workers: `tenant_id` of their registration. For a namespace, see --namespace.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     tenant: String,
     /// LoRA adapter. Default: none.

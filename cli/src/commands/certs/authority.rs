@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hearth_tls::{CertificateRole, NODE_DNS_NAME, TENANT_URI_PREFIX};
+use hearth_tls::{CertificateRole, NODE_DNS_NAME};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -102,21 +102,13 @@ impl Authority {
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        params.subject_alt_names = vec![SanType::URI(role_uri(role).try_into()?)];
+        params.subject_alt_names = vec![SanType::URI(role.uri().try_into()?)];
         if *role == CertificateRole::Node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             params.subject_alt_names.push(SanType::DnsName(NODE_DNS_NAME.try_into()?));
         }
         let pem = params.signed_by(key, &self.issuer)?.pem();
         Ok(SignedCertificate { pem, expires_at: params.not_after, is_shortened })
-    }
-}
-
-/// Returns the URI that names a role in a certificate.
-pub(super) fn role_uri(role: &CertificateRole) -> String {
-    match role {
-        CertificateRole::Tenant(namespace) => format!("{TENANT_URI_PREFIX}{namespace}"),
-        _ => format!("hearth://{}", role.name()),
     }
 }
 

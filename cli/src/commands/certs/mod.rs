@@ -14,7 +14,7 @@ use rcgen::KeyPair;
 use serde_json::json;
 use time::OffsetDateTime;
 
-use self::authority::{Authority, SignedCertificate, common_name, role_uri};
+use self::authority::{Authority, SignedCertificate, common_name};
 use self::error::CertsError;
 use self::files::{AUTHORITY_FILE, CERTIFICATE_FILE, CertificateFile, KEY_FILE};
 use crate::args::{CertificateArgs, CertsCommand, OutputFormat};
@@ -73,11 +73,7 @@ fn renew(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     let previous_role = CertificateRole::from_certificate(&previous.first_der().into())
         .map_err(|_| CertsError::invalid_file(&path, "has no valid role"))?;
     if previous_role != args.role {
-        return Err(CertsError::OtherRole {
-            folder,
-            found: role_uri(&previous_role),
-            wanted: role_uri(&args.role),
-        });
+        return Err(CertsError::OtherRole { folder, found: previous_role.uri(), wanted: args.role.uri() });
     }
     // If this folder does not trust the authority, its peers probably do not either, and would refuse the certificate.
     if !authority.is_in(&CertificateFile::read(&folder.join(AUTHORITY_FILE))?) {

@@ -72,10 +72,15 @@ pub(crate) async fn purge(
 ) -> anyhow::Result<ExitStatus> {
     let mut request = v1::StartPurgeRequest::default();
     if args.model.is_some() || args.all_models {
-        request.subject = subject_of(&args.namespace, args.model.as_deref());
-        request.namespace = args.namespace;
+        request.namespace = client.config().namespace_of_calls();
+        request.subject = subject_of(&request.namespace, args.model.as_deref());
         request.model = args.model.unwrap_or_default();
         request.is_for_all_models = args.all_models;
+    } else if client.config().named_namespace.is_some()
+        && (args.layout_model.is_some() || args.layout.is_some())
+    {
+        let problem = "--layout and --layout-model erase blocks in all namespaces; omit --namespace";
+        return Err(BadRequest(problem.into()).into());
     } else if let Some(model) = args.layout_model {
         request.tag = Bytes::copy_from_slice(&LayoutId::model_tag(&model));
         request.subject = format!("layouts of {model}");

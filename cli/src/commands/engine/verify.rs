@@ -34,8 +34,10 @@ const _: () = assert!(2 * POLL_INTERVAL.as_millis() < WAIT_MAX.as_millis(), "a s
 const ENGINE_FIX: &str = "check the address and the engine's log; with an API key, set --api-key";
 const CONFIG_FIX: &str = "start the engine with `hearth run`, with addresses of this cluster, and \
     search its log for warnings of `hearth`";
+const NO_LAYOUT_FIX: &str = "if the engine has a tenant's certificate, use that one or add --namespace. Otherwise start \
+    the engine with `hearth run`, with addresses of this cluster, and search its log for warnings of `hearth`";
 const CLUSTER_FIX: &str =
-    "check the cluster with `hearth status`; with TLS, use a certificate of an operator or a router";
+    "check the cluster with `hearth status`; with TLS, use the certificate of the engine or of an operator";
 const NO_OWN_NODE_WARNING: &str = "no node was found on the engine's host, so all its blocks cross the network; start \
     hearthd there, and in a container mount the folder of HEARTH_SOCKET_DIR";
 
@@ -194,7 +196,7 @@ async fn wait_for_segment_length(client: &Client, model: &str) -> Result<usize, 
         }
 
         if Instant::now() >= deadline {
-            return Err(explain_missing_save(answer, PATTERN_TOKENS));
+            return Err(explain_missing_save(client, answer, PATTERN_TOKENS));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -259,7 +261,7 @@ async fn wait_until_stored(
         }
 
         if Instant::now() >= deadline {
-            return Err(explain_missing_save(answer, prompt.len()));
+            return Err(explain_missing_save(client, answer, prompt.len()));
         }
         previous_tokens = tokens;
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -268,14 +270,17 @@ async fn wait_until_stored(
 
 /// Returns the most specific reason why a prompt is not stored, from the last answer to its lookup.
 fn explain_missing_save(
+    client: &Client,
     answer: Result<LookupPrefixResponse, RouteError>,
     prompt_tokens: usize,
 ) -> StepFailure {
     let lookup = match answer {
         Ok(lookup) if !lookup.layouts.is_empty() => lookup,
         Ok(_) | Err(RouteError::Unknown { .. }) => {
-            let problem = "the engine has registered no layout for this model in the default namespace";
-            return StepFailure { step: "register", problem: problem.into(), fix: CONFIG_FIX };
+            let namespace = client.config().namespace_of_calls();
+            let problem =
+                format!("the engine has registered no layout for this model in the namespace {namespace:?}");
+            return StepFailure { step: "register", problem, fix: NO_LAYOUT_FIX };
         }
         Err(error) => return StepFailure { step: "save", problem: error.to_string(), fix: CLUSTER_FIX },
     };
@@ -371,7 +376,7 @@ fn compare_answers(answer: &Completion, saved: &SavedPrompt) -> Result<(), StepF
     })
 }
 
-/// Returns the tokens that all engines of a model in the default namespace have loaded from Hearth.
+/// Returns the tokens that all engines of a model in the client's namespace have loaded from Hearth.
 async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFailure> {
     let failure =
         |error: CallError| StepFailure { step: "load", problem: error.to_string(), fix: CLUSTER_FIX };
@@ -379,9 +384,10 @@ async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFai
     let layouts = client.engines().layouts(model).await.map_err(failure)?;
     let first_names: Vec<_> = layouts.iter().filter_map(|layout| layout.models.first()).collect();
     let served_models = client.engines().served_models().await.map_err(failure)?;
+    let namespace = client.config().namespace_of_calls();
     let matching = served_models
         .iter()
-        .filter(|served| first_names.contains(&&served.name) && served.namespace == "default");
+        .filter(|served| first_names.contains(&&served.name) && served.namespace == namespace);
     Ok(matching.map(|served| served.tokens.unwrap_or_default().hearth).sum())
 }
 

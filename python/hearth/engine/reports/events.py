@@ -28,7 +28,7 @@ class EventForwarder:
     """Numbers the batches of one process, keeps the latest ones, and sends them from a thread of its own. Thread-safe.
 
     Each response of the router names the batch that it needs next. Nothing is sent before the first such response, so no prompt
-    leaves an engine that the router does not follow, such as that of a tenant.
+    leaves an engine that the router does not follow.
     """
 
     def __init__(self, client: AdapterClient, process: str) -> None:

@@ -1,6 +1,10 @@
 //! The memory budget of all partitions. When it is exceeded, the partitions evict the least recently used blocks.
+//! A namespace with less than an equal share of the budget loses none (INV-TENANT).
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+
+use hearth_proto::NamespaceId;
 
 use super::Partition;
 use crate::catalog::worker::{PartitionWorker, PartitionWorkerState};
@@ -115,9 +119,19 @@ impl MemoryBudget {
         partition.update_usage();
     }
 
-    fn partitions(&self) -> Vec<Arc<Partition>> {
-        let partitions = self.partitions.lock();
-        partitions.iter().filter_map(Weak::upgrade).collect()
+    /// Returns the partitions of the namespaces that use at least an equal share of the budget. While the budget is
+    /// exceeded, there is such a namespace.
+    fn evictable_partitions(&self) -> Vec<Arc<Partition>> {
+        let mut partitions: Vec<_> = self.partitions.lock().iter().filter_map(Weak::upgrade).collect();
+        let mut bytes_by_namespace = BTreeMap::<NamespaceId, usize>::new();
+        for partition in &partitions {
+            *bytes_by_namespace.entry(partition.key().namespace()).or_default() += partition.usage.bytes();
+        }
+        if bytes_by_namespace.len() > 1 {
+            let share_bytes = self.bytes_max / bytes_by_namespace.len();
+            partitions.retain(|partition| bytes_by_namespace[&partition.key().namespace()] >= share_bytes);
+        }
+        partitions
     }
 
     /// Evicts blocks until the budget is met, on behalf of a report that allocated `allocated_bytes`. A report evicts
@@ -131,7 +145,7 @@ impl MemoryBudget {
             return;
         };
 
-        let partitions = self.partitions();
+        let partitions = self.evictable_partitions();
         let mut allowance_bytes = (allocated_bytes * 2).max(EVICTED_BYTES_MIN);
         let mut empty_samples = 0;
         while self.bytes() > self.bytes_max && allowance_bytes > 0 && empty_samples < EMPTY_SAMPLES_MAX {

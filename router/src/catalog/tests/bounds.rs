@@ -1,7 +1,7 @@
 //! Every limit is enforced: input beyond it is refused, or old state is forgotten and counted.
 
-use hearth_proto::Tier;
 use hearth_proto::limits::{BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX};
+use hearth_proto::{NamespaceId, Tier};
 
 use super::*;
 use crate::catalog::query::QUERY_BLOCKS_MAX;
@@ -88,7 +88,13 @@ fn a_query_names_the_block_size_if_there_are_several() {
         catalog.register(&PartitionKey::new(model, "tenant", lora, size).unwrap(), &worker(0), 0).unwrap();
     };
     let select = |model, lora, block_size| {
-        let selected = catalog.select(&PartitionSelector { model, tenant: "tenant", lora, block_size });
+        let selected = catalog.select(&PartitionSelector {
+            namespace: NamespaceId::DEFAULT,
+            model,
+            tenant: "tenant",
+            lora,
+            block_size,
+        });
         selected.map(|partition| partition.key().clone())
     };
     let key = |model, lora, size| Ok(PartitionKey::new(model, "tenant", lora, size).unwrap());
@@ -113,7 +119,13 @@ fn a_query_can_select_all_adapters_of_a_model() {
         catalog.register(&PartitionKey::new(model, tenant, lora, size).unwrap(), &worker(0), 0).unwrap();
     };
     let select_all = |model, block_size| {
-        let meant = PartitionSelector { model, tenant: "t", lora: Some("whatever"), block_size };
+        let meant = PartitionSelector {
+            namespace: NamespaceId::DEFAULT,
+            model,
+            tenant: "t",
+            lora: Some("whatever"),
+            block_size,
+        };
         let lora = |partition: &Arc<Partition>| partition.key().lora().map(str::to_owned);
         catalog.select_all(&meant).map(|partitions| partitions.iter().map(lora).collect::<Vec<_>>())
     };
@@ -219,6 +231,33 @@ fn partitions_share_a_budget_and_keep_recently_used_blocks() {
     }
     drop(partitions);
     assert_eq!(catalog.bytes(), 0);
+}
+
+/// INV-TENANT
+#[test]
+fn a_namespace_keeps_its_old_blocks_and_gets_partitions_beside_a_greedy_one() {
+    let catalog = Catalog::new(CatalogSettings::new(4 << 20, SEED));
+    let register = |namespace, model: &str| {
+        let key = PartitionKey::new(model, "tenant", None, BLOCK_SIZE).unwrap();
+        catalog.register(&key.in_namespace(NamespaceId(namespace)), &worker(0), 0)
+    };
+    let quiet = register(1, "m").unwrap();
+    let greedy = register(2, "m").unwrap();
+    let chain = |number: u32| tokens(&(0..64).map(|block| number * 64 + block).collect::<Vec<_>>());
+    for (partition, numbers) in [(&quiet, 0..50), (&greedy, 50..4_000)] {
+        for number in numbers {
+            let tokens = chain(number);
+            let hashes = engine_hashes(0, &tokens);
+            let stored = StoredBlocks { hashes: &hashes, tokens: &tokens, ..StoredBlocks::default() };
+            partition.add_blocks(&worker(0), Tier::Gpu, &stored, u64::from(number) * 1_000).unwrap();
+        }
+    }
+    assert!(catalog.evicted().copies > 100_000);
+    assert_eq!(quiet.stats().index.blocks, 50 * 64);
+
+    let refused = (0..=PARTITIONS_MAX).find_map(|model| register(2, &model.to_string()).err());
+    assert_eq!(refused, Some(RegisterError::TooManyPartitions));
+    assert!(register(3, "m").is_ok());
 }
 
 #[test]

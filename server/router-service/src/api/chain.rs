@@ -4,18 +4,20 @@ use std::borrow::Cow;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::router::{Chain, StoredChain};
-use hearth_proto::{BlockKey, LayoutId, PrefixHash};
+use hearth_proto::{BlockKey, LayoutId, NamespaceId, PrefixHash};
 use hearth_router::catalog::hashes::local_hashes;
 use hearth_router::catalog::{PartitionSelector, Query};
 
 use super::stored::StoreQuery;
 use crate::error::ApiError;
 use crate::non_empty;
-use crate::partition_names::{model_with_salt, tenant_or_default};
+use crate::tenancy::partition_names::{model_with_salt, tenant_or_default};
 
 /// A checked chain of a request.
 #[derive(Debug)]
 pub(super) struct ChainQuery<'a> {
+    /// The namespace of the caller.
+    pub(super) namespace: NamespaceId,
     chain: &'a Chain,
     model: Cow<'a, str>,
     /// Whether the store is also searched in layouts that no running engine uses.
@@ -25,7 +27,7 @@ pub(super) struct ChainQuery<'a> {
 impl<'a> ChainQuery<'a> {
     /// Checks that a request has a chain with a model, and that it states the chain in at most one form: tokens,
     /// sequence hashes or block hashes. These checks do not depend on the state of the router.
-    pub(super) fn parse(chain: Option<&'a Chain>) -> Result<Self, ApiError> {
+    pub(super) fn parse(namespace: NamespaceId, chain: Option<&'a Chain>) -> Result<Self, ApiError> {
         let chain = chain.ok_or(ApiError::Missing("`chain`"))?;
         if chain.model.is_empty() {
             return Err(ApiError::Missing("`chain.model`"));
@@ -40,6 +42,7 @@ impl<'a> ChainQuery<'a> {
             return Err(ApiError::SaltWithHashes);
         }
         Ok(Self {
+            namespace,
             chain,
             model: model_with_salt(&chain.model, &chain.additional_salt),
             includes_unused_layouts: false,
@@ -50,6 +53,7 @@ impl<'a> ChainQuery<'a> {
     pub(super) fn partition_selector(&self) -> PartitionSelector<'_> {
         let Chain { tenant, lora, block_size, .. } = self.chain;
         PartitionSelector {
+            namespace: self.namespace,
             model: &self.model,
             tenant: tenant_or_default(tenant),
             lora: Some(lora),
@@ -73,6 +77,7 @@ impl<'a> ChainQuery<'a> {
     pub(super) fn store_query(&self) -> StoreQuery<'a> {
         let Chain { model, additional_salt, tenant, lora, token_ids, cache_salt, .. } = self.chain;
         StoreQuery {
+            namespace: self.namespace,
             model,
             has_additional_salt: !additional_salt.is_empty(),
             tenant: tenant_or_default(tenant),
@@ -153,17 +158,20 @@ mod tests {
 
     #[test]
     fn chain_is_named_in_exactly_one_way() {
-        assert!(matches!(ChainQuery::parse(None), Err(ApiError::Missing("`chain`"))));
+        assert!(matches!(ChainQuery::parse(NamespaceId::DEFAULT, None), Err(ApiError::Missing("`chain`"))));
         assert!(matches!(
-            ChainQuery::parse(Some(&Chain::default())),
+            ChainQuery::parse(NamespaceId::DEFAULT, Some(&Chain::default())),
             Err(ApiError::Missing("`chain.model`"))
         ));
         let both = Chain { token_ids: vec![1], ..chain() };
-        assert!(matches!(ChainQuery::parse(Some(&both)), Err(ApiError::SeveralChains)));
+        assert!(matches!(ChainQuery::parse(NamespaceId::DEFAULT, Some(&both)), Err(ApiError::SeveralChains)));
         let with_salt = Chain { cache_salt: "s".into(), ..chain() };
-        assert!(matches!(ChainQuery::parse(Some(&with_salt)), Err(ApiError::SaltWithHashes)));
+        assert!(matches!(
+            ChainQuery::parse(NamespaceId::DEFAULT, Some(&with_salt)),
+            Err(ApiError::SaltWithHashes)
+        ));
         let chain = Chain { additional_salt: "w8".into(), ..chain() };
-        let chain_query = ChainQuery::parse(Some(&chain)).expect("a valid chain");
+        let chain_query = ChainQuery::parse(NamespaceId::DEFAULT, Some(&chain)).expect("a valid chain");
         assert_eq!(
             (chain_query.partition_selector().model, chain_query.partition_selector().tenant),
             ("m\u{1f}w8", "default")
@@ -178,7 +186,7 @@ mod tests {
     fn stored_keys_derive_from_prefix_hashes_or_sequence_hashes() {
         let with = |stored| Chain { stored, ..chain() };
         let keys = |chain: &Chain| {
-            let chain_query = ChainQuery::parse(Some(chain)).expect("a valid chain");
+            let chain_query = ChainQuery::parse(NamespaceId::DEFAULT, Some(chain)).expect("a valid chain");
             chain_query.stored_keys(2)
         };
         assert!(keys(&with(None)).expect("none").is_none());

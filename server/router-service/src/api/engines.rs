@@ -16,7 +16,7 @@ use hearth_proto::router::{
     ListModelsRequest, ListModelsResponse, ReportEngineRequest, ReportEngineResponse, TagEpoch,
 };
 use hearth_proto::{NamespaceId, v1};
-use hearth_service_common::grpc::request::{CallerAddress, deadline_of, namespace_of};
+use hearth_service_common::grpc::request::{AllNamespaces, CallerAddress, deadline_of, namespace_of};
 use hearth_service_common::grpc::status::status_of;
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -59,11 +59,6 @@ impl Engines for EnginesApi {
         let mut report = request.into_inner();
         check_report(&report)?;
         if let Some(batches) = report.event_batches.take() {
-            if namespace != NamespaceId::DEFAULT {
-                return Err(Status::failed_precondition(
-                    "the router follows no KV events of a tenant; send none",
-                ));
-            }
             // `check_report` has not checked the other fields.
             report = ReportEngineRequest {
                 process: report.process,
@@ -136,14 +131,21 @@ impl Engines for EnginesApi {
         &self,
         request: Request<ListModelsRequest>,
     ) -> Result<Response<ListModelsResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
-            return router
-                .forward_call(request, |channel, request| async move {
-                    EnginesClient::new(channel).list_models(request).await
-                })
-                .await;
+        let namespace = namespace_of(&request);
+        let covers_all = request.extensions().get::<AllNamespaces>().is_some();
+        let mut models = match self.forwarder.grpc_destination(&request).await? {
+            Destination::Router(router) => {
+                let call = async |channel, request| EnginesClient::new(channel).list_models(request).await;
+                router.forward_call(request, call).await?.into_inner().models
+            }
+            Destination::ThisNode if covers_all => self.reports.served_models(),
+            Destination::ThisNode => self.reports.served_models_in(namespace),
+        };
+        // A forwarded call in the default namespace names none, so the router has listed all.
+        if !covers_all && namespace == NamespaceId::DEFAULT {
+            models.retain(|model| model.namespace == NamespaceId::DEFAULT_NAME);
         }
-        Ok(Response::new(ListModelsResponse { models: self.reports.served_models() }))
+        Ok(Response::new(ListModelsResponse { models }))
     }
 }
 

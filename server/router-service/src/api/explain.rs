@@ -3,8 +3,8 @@
 //! Eviction records are not replicated; the store or partition that evicts a block keeps its record for a while.
 //! Lookups and placements explain only the first block that no worker or node holds, from the records of
 //! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries other nodes
-//! and searches the other partitions of the model. Only `ExplainMiss` reveals that another tenant holds a
-//! chain (INV-TENANT).
+//! and searches the other partitions of the model. No call reveals anything about another namespace
+//! (INV-TENANT).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,9 +18,8 @@ use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
 use hearth_router::catalog::{Catalog, PartitionKey, Query, QueryResult};
-use hearth_service_common::peers::{is_serving, open_channel};
+use hearth_service_common::peers::{is_serving, open_channel, request_in};
 use hearth_service_common::run_blocking;
-use tokio::sync::Semaphore;
 
 use super::causes::{MissCauses, latest, reasons};
 use super::chain::ChainQuery;
@@ -28,8 +27,9 @@ use super::lookup::PrefixLookup;
 use super::lookup_result::LookupResult;
 use super::stored::StoredSegments;
 use crate::error::ApiError;
-use crate::forwarding::FORWARD_TIMEOUT;
+use crate::forwarding::{FORWARD_TIMEOUT, scope_of};
 use crate::node::OwnNode;
+use crate::tenancy::NamespaceBudget;
 
 /// Largest number of concurrent explanations, because each one calls other nodes.
 const EXPLAINS_MAX: usize = 16;
@@ -47,6 +47,7 @@ const _: () = assert!(
 
 /// The local part of an explanation, and the nodes to query for the rest.
 struct ChainExplanation {
+    namespace: NamespaceId,
     /// The result of the lookup, whose miss has the cause according to this node's records.
     lookup: LookupPrefixResponse,
     /// The reason why the prefix of each worker ends.
@@ -86,7 +87,7 @@ pub(crate) struct Explainer {
     catalog: Arc<Catalog>,
     lookup: Arc<PrefixLookup>,
     causes: MissCauses,
-    permits: Semaphore,
+    permits: NamespaceBudget,
 }
 
 impl Explainer {
@@ -96,7 +97,7 @@ impl Explainer {
         lookup: Arc<PrefixLookup>,
         causes: MissCauses,
     ) -> Self {
-        Self { node, catalog, lookup, causes, permits: Semaphore::new(EXPLAINS_MAX) }
+        Self { node, catalog, lookup, causes, permits: NamespaceBudget::new(EXPLAINS_MAX) }
     }
 
     /// Answers `ExplainMiss`: looks up a chain, and asks other nodes for their eviction records. The call waits for
@@ -106,15 +107,16 @@ impl Explainer {
     /// other requests.
     pub(crate) async fn explain(
         self: &Arc<Self>,
+        namespace: NamespaceId,
         read: impl FnOnce() -> Result<ExplainMissRequest, ApiError> + Send + 'static,
         deadline: Instant,
     ) -> Result<ExplainMissResponse, ApiError> {
-        let _permit = self.permits.try_acquire().map_err(|_| ApiError::TooManyExplanations)?;
+        let _permit = self.permits.try_acquire(namespace, 1).ok_or(ApiError::TooManyExplanations)?;
 
         let explainer = Arc::clone(self);
         let explanation = run_blocking(move || {
             let request = read()?;
-            let mut chain_query = ChainQuery::parse(request.chain.as_ref())?;
+            let mut chain_query = ChainQuery::parse(namespace, request.chain.as_ref())?;
             chain_query.includes_unused_layouts = true;
             explainer
                 .lookup
@@ -143,6 +145,7 @@ impl Explainer {
         }
 
         ChainExplanation {
+            namespace: chain_query.namespace,
             lookup: self.lookup.response(chain_query, lookup),
             worker_ends,
             first_missing,
@@ -161,6 +164,7 @@ impl Explainer {
         deadline: Instant,
     ) -> ExplainMissResponse {
         let ChainExplanation {
+            namespace,
             mut lookup,
             worker_ends,
             first_missing,
@@ -168,8 +172,9 @@ impl Explainer {
             held_elsewhere,
             node_ends,
         } = explanation;
-        let node_queries = join_all(node_ends.iter().map(|end| self.query_node(end, missing_key, deadline)));
-        let down_node_search = self.find_on_down_nodes(first_missing, missing_key, deadline);
+        let node_queries =
+            join_all(node_ends.iter().map(|end| self.query_node(namespace, end, missing_key, deadline)));
+        let down_node_search = self.find_on_down_nodes(namespace, first_missing, missing_key, deadline);
         let (answers, on_down_nodes) = tokio::join!(node_queries, down_node_search);
 
         let mut prefix_ends = worker_ends;
@@ -218,10 +223,16 @@ impl Explainer {
 
     /// Returns a reason for each replica of the block with this key that is on a node that is down. `block` is the
     /// position in the chain that the reasons state. The result is empty if the key is unknown.
-    async fn find_on_down_nodes(&self, block: usize, key: Option<BlockKey>, deadline: Instant) -> Vec<Miss> {
+    async fn find_on_down_nodes(
+        &self,
+        namespace: NamespaceId,
+        block: usize,
+        key: Option<BlockKey>,
+        deadline: Instant,
+    ) -> Vec<Miss> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
         let Some(key) = key else { return Vec::new() };
-        let replicas = cluster.offline_replicas(NamespaceId::DEFAULT, key, deadline).await;
+        let replicas = cluster.offline_replicas(namespace, key, deadline).await;
 
         let mut misses = Vec::new();
         for replica in &replicas {
@@ -239,6 +250,7 @@ impl Explainer {
     /// `deadline`.
     async fn query_node(
         &self,
+        namespace: NamespaceId,
         end: &NodePrefixEnd,
         missing_key: Option<BlockKey>,
         deadline: Instant,
@@ -246,9 +258,9 @@ impl Explainer {
         let cluster = self.node.cluster()?;
         let keys: Vec<BlockKey> = std::iter::once(end.key).chain(missing_key).collect();
         let records = if end.node == cluster.node_id() {
-            self.node.eviction_records(&keys)
+            self.node.eviction_records(namespace, &keys)
         } else {
-            request_eviction_records(cluster, &end.address, &keys, deadline).await?
+            request_eviction_records(cluster, namespace, &end.address, &keys, deadline).await?
         };
 
         let mut records = records.into_iter();
@@ -317,14 +329,16 @@ impl NodePrefixEnd {
 /// Requests eviction records from the node at `address`. `None` if the call fails, or does not end by the deadline.
 async fn request_eviction_records(
     cluster: &Cluster,
+    namespace: NamespaceId,
     address: &str,
     keys: &[BlockKey],
     deadline: Instant,
 ) -> Option<Vec<EvictionRecord>> {
-    let request = ListEvictionsRequest {
-        cluster_id: cluster.cluster_id().0.to_vec().into(),
+    let message = ListEvictionsRequest {
+        cluster_id: scope_of(cluster.cluster_id(), namespace),
         keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
     };
+    let request = request_in(cluster, namespace, message)?;
     // The call is too rare to keep a connection open for it.
     let channel = open_channel(cluster, address, EXPLAIN_TIMEOUT)?;
     let mut client = RouterNodesClient::new(channel);
@@ -335,12 +349,12 @@ async fn request_eviction_records(
 }
 
 /// Whether a query for the partition `own` can also be run on the partition `other`. A query with tokens is valid for
-/// every partition of the model. A query with hashes needs the same block size and adapter, because the hashes depend
-/// on both.
+/// every partition of the model in the same namespace. A query with hashes needs the same block size and adapter, because
+/// the hashes depend on both.
 fn applies_to(query: Query<'_>, own: &PartitionKey, other: &PartitionKey) -> bool {
     let has_tokens = matches!(query, Query::Tokens { .. });
     let has_same_hashes = other.block_size() == own.block_size() && other.lora() == own.lora();
-    other.model() == own.model() && (has_tokens || has_same_hashes)
+    other.namespace() == own.namespace() && other.model() == own.model() && (has_tokens || has_same_hashes)
 }
 
 /// Returns a reason for each layout without a running engine that has the block at this position.

@@ -8,7 +8,7 @@ use hearth_proto::router::{
     LookupPrefixResponse, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest,
     ReportCompletionResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
 };
-use hearth_service_common::grpc::request::deadline_of;
+use hearth_service_common::grpc::request::{deadline_of, namespace_of};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -34,7 +34,7 @@ impl Router for RouterApi {
         &self,
         request: Request<LookupPrefixRequest>,
     ) -> Result<Response<LookupPrefixResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(&request).await? {
             return router
                 .forward_grpc(
                     request,
@@ -43,8 +43,9 @@ impl Router for RouterApi {
                 .await;
         }
         let lookup = Arc::clone(&self.lookup);
+        let namespace = namespace_of(&request);
         let request = request.into_inner();
-        let response = run_request(request.encoded_len(), move || lookup.answer(&request)).await?;
+        let response = run_request(request.encoded_len(), move || lookup.answer(namespace, &request)).await?;
         Ok(Response::new(response))
     }
 
@@ -52,7 +53,7 @@ impl Router for RouterApi {
         &self,
         request: Request<PlacePromptRequest>,
     ) -> Result<Response<PlacePromptResponse>, Status> {
-        let mut response = match self.forwarder.grpc_destination(request.metadata()).await? {
+        let mut response = match self.forwarder.grpc_destination(&request).await? {
             Destination::Router(router) => {
                 router
                     .forward_grpc(
@@ -63,8 +64,10 @@ impl Router for RouterApi {
             }
             Destination::ThisNode => {
                 let placer = Arc::clone(&self.placer);
+                let namespace = namespace_of(&request);
                 let request = request.into_inner();
-                let placed = run_request(request.encoded_len(), move || placer.place(&request)).await?;
+                let placed =
+                    run_request(request.encoded_len(), move || placer.place(namespace, &request)).await?;
                 Response::new(placed)
             }
         };
@@ -77,49 +80,50 @@ impl Router for RouterApi {
         &self,
         request: Request<ReportCompletionRequest>,
     ) -> Result<Response<ReportCompletionResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(&request).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_completion(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.placer.complete(request.get_ref())?))
+        Ok(Response::new(self.placer.complete(namespace_of(&request), request.get_ref())?))
     }
 
     async fn hint_prompt(
         &self,
         request: Request<HintPromptRequest>,
     ) -> Result<Response<HintPromptResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(&request).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move { client.hint_prompt(request).await })
                 .await;
         }
         let hinter = Arc::clone(&self.hinter);
+        let namespace = namespace_of(&request);
         let request = request.into_inner();
-        Ok(Response::new(run_request(request.encoded_len(), move || hinter.hint(&request)).await?))
+        Ok(Response::new(run_request(request.encoded_len(), move || hinter.hint(namespace, &request)).await?))
     }
 
     async fn report_measurements(
         &self,
         request: Request<ReportMeasurementsRequest>,
     ) -> Result<Response<ReportMeasurementsResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(&request).await? {
             return router
                 .forward_grpc(request, |mut client, request| async move {
                     client.report_measurements(request).await
                 })
                 .await;
         }
-        Ok(Response::new(self.reports.record_measurements(request.get_ref())?))
+        Ok(Response::new(self.reports.record_measurements(namespace_of(&request), request.get_ref())?))
     }
 
     async fn explain_miss(
         &self,
         request: Request<ExplainMissRequest>,
     ) -> Result<Response<ExplainMissResponse>, Status> {
-        if let Destination::Router(router) = self.forwarder.grpc_destination(request.metadata()).await? {
+        if let Destination::Router(router) = self.forwarder.grpc_destination(&request).await? {
             return router
                 .forward_grpc(
                     request,
@@ -128,7 +132,8 @@ impl Router for RouterApi {
                 .await;
         }
         let deadline = deadline_of(request.metadata());
+        let namespace = namespace_of(&request);
         let request = request.into_inner();
-        Ok(Response::new(self.explainer.explain(move || Ok(request), deadline).await?))
+        Ok(Response::new(self.explainer.explain(namespace, move || Ok(request), deadline).await?))
     }
 }

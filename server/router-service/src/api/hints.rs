@@ -18,7 +18,6 @@ use hearth_proto::{BlockKey, NamespaceId, NodeId, Priority, Retention, Tier, Tra
 use hearth_router::stored::{PromptKeys, SeriesBlocks};
 use metrics::counter;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -27,7 +26,8 @@ use super::chain::ChainQuery;
 use super::lookup_result::LookupResult;
 use super::stored::LayoutLookup;
 use crate::error::ApiError;
-use crate::node::{HintTarget, OwnNode, PrefetchCall};
+use crate::node::{HintTarget, OwnNode, PrefetchCall, block_ids};
+use crate::tenancy::NamespaceBudget;
 
 /// Time for which a hint waits for its blocks, or a prefetch runs. An engine saves a prompt within seconds.
 const HINT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,14 +46,14 @@ const PREFIXES_MAX: usize = 64;
 pub(crate) struct Hinter {
     node: Arc<OwnNode>,
     placer: Arc<Placer>,
-    /// One permit for each byte of [`KEYS_BYTES_MAX`].
-    memory: Arc<Semaphore>,
+    memory: NamespaceBudget,
     threads: Handle,
     stop: CancellationToken,
 }
 
 /// A retention or a demotion of blocks.
 struct RankChange {
+    namespace: NamespaceId,
     blocks: SeriesBlocks,
     /// `None` for a demotion.
     retention: Option<Retention>,
@@ -61,6 +61,7 @@ struct RankChange {
 
 /// The blocks of a prefetch.
 struct Prefetch {
+    namespace: NamespaceId,
     series: Vec<SeriesBlocks>,
     /// The node of the worker. If that is unknown, each block comes into the memory of a node that has it.
     destination: Option<NodeId>,
@@ -74,12 +75,16 @@ impl Hinter {
         threads: Handle,
         stop: CancellationToken,
     ) -> Self {
-        Self { node, placer, memory: Arc::new(Semaphore::new(KEYS_BYTES_MAX)), threads, stop }
+        Self { node, placer, memory: NamespaceBudget::new(KEYS_BYTES_MAX), threads, stop }
     }
 
     /// Answers `HintPrompt`. A refused request has no effect on any block.
-    pub(crate) fn hint(&self, request: &HintPromptRequest) -> Result<HintPromptResponse, ApiError> {
-        let answer = self.start(request);
+    pub(crate) fn hint(
+        &self,
+        namespace: NamespaceId,
+        request: &HintPromptRequest,
+    ) -> Result<HintPromptResponse, ApiError> {
+        let answer = self.start(namespace, request);
         let result = match &answer {
             Ok(_) => "accepted",
             Err(ApiError::TooManyHints) => "over_budget",
@@ -89,8 +94,12 @@ impl Hinter {
         answer
     }
 
-    fn start(&self, request: &HintPromptRequest) -> Result<HintPromptResponse, ApiError> {
-        let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+    fn start(
+        &self,
+        namespace: NamespaceId,
+        request: &HintPromptRequest,
+    ) -> Result<HintPromptResponse, ApiError> {
+        let chain_query = ChainQuery::parse(namespace, request.chain.as_ref())?;
         if chain_query.prompt_tokens().is_none() {
             return Err(ApiError::Missing("`chain.token_ids`"));
         }
@@ -102,7 +111,7 @@ impl Hinter {
 
             let mut changes = Vec::new();
             for keys in keys_in_all_layouts(&lookup)? {
-                changes.extend(rank_changes(keys, &retentions, request.demote_from));
+                changes.extend(rank_changes(namespace, keys, &retentions, request.demote_from));
             }
             let mut prefetch = None;
             if let Some(hint) = &request.prefetch {
@@ -113,12 +122,13 @@ impl Hinter {
                 used = loadable_blocks(&lookup);
                 if is_next {
                     prefetch.get_or_insert_with(|| Prefetch {
+                        namespace,
                         series: loadable_blocks(&lookup),
                         destination: None,
                     });
                 }
             }
-            self.spawn(changes, used, prefetch)?;
+            self.spawn(namespace, changes, used, prefetch)?;
             Ok(response)
         })
     }
@@ -153,13 +163,14 @@ impl Hinter {
         let segments = stored.replicas.iter().take((tokens / segment_tokens) as usize);
         let absent_count = segments.filter(|replicas| !is_in_memory(replicas, destination)).count();
         response.prefetched_tokens = absent_count as u32 * segment_tokens;
-        Ok(Some(Prefetch { series: keys.loaded_for(tokens), destination }))
+        Ok(Some(Prefetch { namespace: chain_query.namespace, series: keys.loaded_for(tokens), destination }))
     }
 
     /// Starts the task that carries out the hints of one request, and marks the blocks in `used` as used. Fails if too many
     /// hints are in progress.
     fn spawn(
         &self,
+        namespace: NamespaceId,
         changes: Vec<RankChange>,
         used: Vec<SeriesBlocks>,
         prefetch: Option<Prefetch>,
@@ -168,9 +179,8 @@ impl Hinter {
         let prefetched = prefetch.iter().flat_map(|prefetch| &prefetch.series);
         let key_count: usize =
             changed.chain(&used).chain(prefetched).map(|blocks| blocks.keys.capacity()).sum();
-        let size_bytes = u32::try_from(TASK_BYTES + key_count * size_of::<BlockKey>()).unwrap_or(u32::MAX);
-        let memory = Arc::clone(&self.memory).try_acquire_many_owned(size_bytes);
-        let memory = memory.map_err(|_| ApiError::TooManyHints)?;
+        let size_bytes = TASK_BYTES + key_count * size_of::<BlockKey>();
+        let memory = self.memory.try_acquire(namespace, size_bytes).ok_or(ApiError::TooManyHints)?;
 
         let node = Arc::clone(&self.node);
         self.threads.spawn(self.stop.clone().run_until_cancelled_owned(async move {
@@ -181,7 +191,7 @@ impl Hinter {
             let trace = TraceParent { trace_id, span_id: TraceParent::NO_SPAN, is_sampled: false };
             for blocks in &used {
                 for batch in blocks.keys.chunks(blocks.batch_len()) {
-                    target.mark_used(&blocks.parts_of(batch), trace);
+                    target.mark_used(block_ids(namespace, &blocks.parts_of(batch)), trace);
                 }
             }
             let prefetching = async {
@@ -246,6 +256,7 @@ fn loadable_blocks(lookup: &LookupResult<'_>) -> Vec<SeriesBlocks> {
 
 /// Returns the changes for a prompt in one layout. `retentions` are the ends of prefixes in ascending order.
 fn rank_changes(
+    namespace: NamespaceId,
     keys: &PromptKeys,
     retentions: &[(u32, Retention)],
     demote_from: Option<u32>,
@@ -255,13 +266,13 @@ fn rank_changes(
     for &(end, retention) in retentions {
         let end = end.min(demote_from.unwrap_or(u32::MAX));
         for blocks in keys.ending_in(&(start..end)) {
-            changes.push(RankChange { blocks, retention: Some(retention) });
+            changes.push(RankChange { namespace, blocks, retention: Some(retention) });
         }
         start = end;
     }
     if let Some(first_token) = demote_from {
         for blocks in keys.beginning_from(first_token) {
-            changes.push(RankChange { blocks, retention: None });
+            changes.push(RankChange { namespace, blocks, retention: None });
         }
     }
     changes.retain(|change| !change.blocks.keys.is_empty());
@@ -309,7 +320,7 @@ impl RankChange {
     /// its eviction would remove the whole block.
     fn stored_keys(&self, cluster: &Cluster) -> Vec<BlockKey> {
         let are_stored = |parts: &[BlockKey]| -> Vec<bool> {
-            let replicas = cluster.lookup(NamespaceId::DEFAULT, parts).replicas;
+            let replicas = cluster.lookup(self.namespace, parts).replicas;
             replicas.iter().map(|replicas| !replicas.is_empty()).collect()
         };
         // Most checkpoints are never stored, which their first part shows already.
@@ -324,7 +335,7 @@ impl RankChange {
     /// Applies the change to all parts of some of its blocks.
     async fn apply(&self, keys: &[BlockKey], target: &dyn HintTarget) {
         for batch in keys.chunks(self.blocks.batch_len()) {
-            let parts = self.blocks.parts_of(batch);
+            let parts = block_ids(self.namespace, &self.blocks.parts_of(batch));
             match self.retention {
                 Some(retention) => target.retain(parts, retention).await,
                 None => target.demote(parts).await,
@@ -341,7 +352,15 @@ impl Prefetch {
                 let mut calls = Vec::new();
                 for (source, keys) in self.group_by_source(cluster, &blocks.parts_of(batch)) {
                     let destination = self.destination.unwrap_or(source);
-                    calls.push(target.prefetch(PrefetchCall { source, keys, destination, trace, deadline }));
+                    let call = PrefetchCall {
+                        namespace: self.namespace,
+                        source,
+                        keys,
+                        destination,
+                        trace,
+                        deadline,
+                    };
+                    calls.push(target.prefetch(call));
                 }
                 for outcomes in join_all(calls).await {
                     count_outcomes(&outcomes);
@@ -353,7 +372,7 @@ impl Prefetch {
     /// Returns the stored blocks among `keys` by the node from which they are cheapest: the destination if possible, and
     /// otherwise a node with the fastest tier.
     fn group_by_source(&self, cluster: &Cluster, keys: &[BlockKey]) -> BTreeMap<NodeId, Vec<BlockKey>> {
-        let mut replicas = cluster.lookup(NamespaceId::DEFAULT, keys).replicas;
+        let mut replicas = cluster.lookup(self.namespace, keys).replicas;
         replicas.mark_remote(|id| cluster.node(id).is_some_and(|node| node.is_cold));
         let mut by_source: BTreeMap<NodeId, Vec<BlockKey>> = BTreeMap::new();
         for (&key, replicas) in keys.iter().zip(replicas.iter()) {

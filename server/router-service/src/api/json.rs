@@ -8,6 +8,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
+use hearth_service_common::grpc::request::CallerNamespace;
 use serde::de::DeserializeOwned;
 
 use super::explain::EXPLAIN_TIMEOUT;
@@ -33,33 +34,57 @@ pub(crate) fn routes(api: RouterApi) -> Router {
         .route("/v1/explain", post(explain).with_state(api.explainer))
 }
 
-async fn lookup(State(lookup): State<Arc<PrefixLookup>>, body: Bytes) -> Response {
-    handle(body, TOKENS_DEPTH, move |request| lookup.answer(&request).map(Json)).await
+async fn lookup(
+    State(lookup): State<Arc<PrefixLookup>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
+    handle(body, TOKENS_DEPTH, move |request| lookup.answer(namespace, &request).map(Json)).await
 }
 
-async fn place(State(placer): State<Arc<Placer>>, body: Bytes) -> Response {
+async fn place(
+    State(placer): State<Arc<Placer>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
     handle(body, TOKENS_DEPTH, move |request| {
-        let placed = placer.place(&request)?;
+        let placed = placer.place(namespace, &request)?;
         Ok((Extension(placed_worker(&placed)), Json(placed)))
     })
     .await
 }
 
-async fn complete(State(placer): State<Arc<Placer>>, body: Bytes) -> Response {
-    handle(body, None, move |request| placer.complete(&request).map(Json)).await
+async fn complete(
+    State(placer): State<Arc<Placer>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
+    handle(body, None, move |request| placer.complete(namespace, &request).map(Json)).await
 }
 
-async fn hint(State(hinter): State<Arc<Hinter>>, body: Bytes) -> Response {
-    handle(body, TOKENS_DEPTH, move |request| hinter.hint(&request).map(Json)).await
+async fn hint(
+    State(hinter): State<Arc<Hinter>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
+    handle(body, TOKENS_DEPTH, move |request| hinter.hint(namespace, &request).map(Json)).await
 }
 
-async fn report(State(reports): State<Arc<EngineReports>>, body: Bytes) -> Response {
-    handle(body, None, move |request| reports.record_measurements(&request).map(Json)).await
+async fn report(
+    State(reports): State<Arc<EngineReports>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
+    handle(body, None, move |request| reports.record_measurements(namespace, &request).map(Json)).await
 }
 
-async fn explain(State(explainer): State<Arc<Explainer>>, body: Bytes) -> Response {
+async fn explain(
+    State(explainer): State<Arc<Explainer>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Response {
     let deadline = Instant::now() + EXPLAIN_TIMEOUT;
-    match explainer.explain(move || Ok(parse_json(&body, TOKENS_DEPTH)?), deadline).await {
+    match explainer.explain(namespace, move || Ok(parse_json(&body, TOKENS_DEPTH)?), deadline).await {
         Ok(response) => Json(response).into_response(),
         Err(error) => error.into_response(),
     }

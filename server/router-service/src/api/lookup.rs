@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::router::{
     ClusterMatch, LayoutMatch, LookupPrefixRequest, LookupPrefixResponse, NodeMatch, WorkerMatch,
 };
@@ -19,6 +20,7 @@ use super::stored::{LayoutLookup, StoreLookup, StoreMatches};
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
 use crate::node::OwnNode;
+use crate::tenancy::partition_names::DEFAULT_TENANT;
 use crate::usage::RecentUsage;
 
 thread_local! {
@@ -80,8 +82,14 @@ impl PrefixLookup {
             (None, Some(block_tokens)) => {
                 let block_size = selector.block_size.unwrap_or(block_tokens);
                 PartitionKey::new(selector.model, selector.tenant, selector.lora, block_size)?
+                    .in_namespace(selector.namespace)
             }
-            (None, None) => return Err(ApiError::UnknownModel { served_names: self.store.served_names() }),
+            (None, None) if selector.tenant != DEFAULT_TENANT => return Err(ApiError::UnknownGroup),
+            (None, None) => {
+                return Err(ApiError::UnknownModel {
+                    served_names: self.store.served_names(selector.namespace),
+                });
+            }
         };
 
         RESULT.with_borrow_mut(|result| {
@@ -146,16 +154,21 @@ impl PrefixLookup {
             && let Some((layout_id, keys)) = chain_query.stored_keys(chain_query.blocks(block_size))?
             && let Some(cluster) = self.node.cluster()
         {
-            return Ok(StoreMatches::of_keys(cluster, layout_id.0.to_vec().into(), keys, block_size));
+            let layout_id = layout_id.0.to_vec().into();
+            return Ok(StoreMatches::of_keys(cluster, chain_query.namespace, layout_id, keys, block_size));
         }
         Ok(self.store.find(&chain_query.store_query()))
     }
 
     /// Answers `LookupPrefix` with the prefix of a chain that each worker and each node holds. Also records the lookup
     /// in the metrics and the usage tables.
-    pub(crate) fn answer(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
+    pub(crate) fn answer(
+        &self,
+        namespace: NamespaceId,
+        request: &LookupPrefixRequest,
+    ) -> Result<LookupPrefixResponse, ApiError> {
         let _timer = self.metrics.time_lookup();
-        let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+        let chain_query = ChainQuery::parse(namespace, request.chain.as_ref())?;
         self.with_result(&chain_query, |lookup| {
             let response = self.response(&chain_query, &lookup);
             self.metrics.count_miss(lookup.key, response.miss.as_ref());

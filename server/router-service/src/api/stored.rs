@@ -1,7 +1,7 @@
 //! Lookups of a prompt in the directory, for each layout in which the engines of its model store blocks.
 //!
-//! The router reads its own copy of the directory, so a lookup never waits. It reads only the default namespace,
-//! because the engines of that namespace may call it (INV-TENANT).
+//! The router reads its own copy of the directory, so a lookup never waits. It reads only the namespace of the
+//! caller (INV-TENANT).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use hearth_router::stored::{HashedPrompt, PromptKeys, StoredLayout, StoredPrefix
 use super::engines::layouts_of_model;
 use crate::ingest::{EngineReports, ModelEngines, ReportingEngine, ServingEngines, decode_layout};
 use crate::node::OwnNode;
-use crate::partition_names::DEFAULT_TENANT;
+use crate::tenancy::partition_names::DEFAULT_TENANT;
 
 /// Limit of the layouts that one request is looked up in, because each one hashes the prompt.
 const SEARCHED_LAYOUTS_MAX: usize = 4;
 
 /// A prompt to look up in the store.
 pub(crate) struct StoreQuery<'a> {
+    pub(crate) namespace: NamespaceId,
     /// The served name, without an additional salt.
     pub(crate) model: &'a str,
     /// Whether the request selects the workers that were registered with an additional salt.
@@ -113,17 +114,17 @@ impl StoreLookup {
     /// load.
     ///
     /// Layouts without a running engine are searched only if the query asks for them, or if no layout is in use. The
-    /// result is empty for any tenant but the default one.
+    /// result is empty for any routing group but the default one, because only registered workers have another.
     pub(crate) fn find(&self, query: &StoreQuery<'_>) -> StoreMatches {
         let Some(cluster) = self.node.cluster() else { return StoreMatches::default() };
         if query.tenant != DEFAULT_TENANT {
             return StoreMatches::default();
         }
-        let records = layouts_of_model(cluster, NamespaceId::DEFAULT, query.model);
+        let records = layouts_of_model(cluster, query.namespace, query.model);
         if records.is_empty() {
             return StoreMatches::default();
         }
-        let engines = self.reports.engines_serving(query.model);
+        let engines = self.reports.engines_serving(query.namespace, query.model);
 
         // An engine reports an adapter only after loading it. Until then, it probably has the same one as the other
         // engines.
@@ -168,13 +169,13 @@ impl StoreLookup {
         if query.tenant != DEFAULT_TENANT || query.has_additional_salt {
             return ServingEngines::default();
         }
-        ServingEngines(self.reports.engines_serving(query.model))
+        ServingEngines(self.reports.engines_serving(query.namespace, query.model))
     }
 
-    /// Returns the served names of the default namespace.
-    pub(crate) fn served_names(&self) -> Vec<String> {
+    /// Returns the served names of a namespace.
+    pub(crate) fn served_names(&self, namespace: NamespaceId) -> Vec<String> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
-        let records = cluster.layouts(NamespaceId::DEFAULT);
+        let records = cluster.layouts(namespace);
         let mut names: Vec<String> = records.iter().flat_map(|record| record.models.clone()).collect();
         names.sort_unstable();
         names.dedup();
@@ -187,11 +188,12 @@ impl StoreMatches {
     /// load these blocks.
     pub(super) fn of_keys(
         cluster: &Cluster,
+        namespace: NamespaceId,
         layout_id: Bytes,
         keys: Vec<BlockKey>,
         block_tokens: u32,
     ) -> Self {
-        let in_directory = cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let in_directory = cluster.lookup(namespace, &keys);
         let replicas = in_directory.replicas;
         let prefix_blocks = replicas.iter().take_while(|replicas| !replicas.is_empty()).count() as u32;
         let prefix = stored_prefix(prefix_blocks * block_tokens, block_tokens, replicas.iter());
@@ -326,7 +328,7 @@ impl LayoutLookup {
             }
             Ok(parsed) => {
                 let prompt = HashedPrompt { tokens: query.tokens, salt: query.salt, adapter };
-                Ok(StoredSegments::find(cluster, parsed, &prompt))
+                Ok(StoredSegments::find(cluster, query.namespace, parsed, &prompt))
             }
         };
         Self {
@@ -342,14 +344,19 @@ impl LayoutLookup {
 
 impl StoredSegments {
     /// Computes the keys of a prompt, and looks them up in the directory.
-    fn find(cluster: &Cluster, layout: &StoredLayout, prompt: &HashedPrompt<'_>) -> Self {
+    fn find(
+        cluster: &Cluster,
+        namespace: NamespaceId,
+        layout: &StoredLayout,
+        prompt: &HashedPrompt<'_>,
+    ) -> Self {
         let prompt_keys = layout.keys(prompt);
         let keys = prompt_keys.segments();
-        let mut segments = cluster.lookup(NamespaceId::DEFAULT, &keys);
-        let look_up = |keys: &[BlockKey]| are_stored(&cluster.lookup(NamespaceId::DEFAULT, keys).replicas);
+        let mut segments = cluster.lookup(namespace, &keys);
+        let look_up = |keys: &[BlockKey]| are_stored(&cluster.lookup(namespace, keys).replicas);
         let loadable_tokens = prompt_keys.loadable_tokens(&are_stored(&segments.replicas), look_up);
 
-        let mut tail = cluster.lookup(NamespaceId::DEFAULT, prompt_keys.tail(loadable_tokens).as_slice());
+        let mut tail = cluster.lookup(namespace, prompt_keys.tail(loadable_tokens).as_slice());
         for lookup in [&mut segments, &mut tail] {
             lookup.replicas.mark_remote(|id| cluster.node(id).is_some_and(|node| node.is_cold));
         }

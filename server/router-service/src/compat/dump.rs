@@ -1,4 +1,4 @@
-//! The `/dump` route, which returns all blocks of all workers. It serves to compare the state of
+//! The `/dump` route, which returns all blocks of the workers in a namespace. It serves to compare the state of
 //! routers and engines.
 //!
 //! The response has one JSON line for each worker of a partition. Lines are created one at a time, so memory is
@@ -9,18 +9,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query as Parameters, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use futures::StreamExt;
 use futures::stream::once;
-use hearth_proto::Tier;
 use hearth_proto::limits::STALL_TIMEOUT;
+use hearth_proto::{NamespaceId, Tier};
 use hearth_router::catalog::{Catalog, Partition, WorkerKey};
+use hearth_service_common::grpc::request::CallerNamespace;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::mpsc::{self, Sender};
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,7 +28,8 @@ use tokio_util::sync::CancellationToken;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::json::ErrorResponse;
-use crate::partition_names::{model_and_salt, served_name};
+use crate::tenancy::NamespaceBudget;
+use crate::tenancy::partition_names::{model_and_salt, served_name};
 
 /// Size of the pieces in which a dump is sent.
 const DUMP_CHUNK_BYTES: usize = 1 << 20;
@@ -39,14 +40,14 @@ const DUMPS_MAX: usize = 4;
 #[derive(Clone)]
 pub(crate) struct Dumps {
     catalog: Arc<Catalog>,
-    permits: Arc<Semaphore>,
+    permits: NamespaceBudget,
     stop: CancellationToken,
 }
 
 impl Dumps {
     /// Creates the state for dumps of `catalog`, which end when `stop` is cancelled.
     pub(crate) fn new(catalog: Arc<Catalog>, stop: CancellationToken) -> Self {
-        Self { catalog, permits: Arc::new(Semaphore::new(DUMPS_MAX)), stop }
+        Self { catalog, permits: NamespaceBudget::new(DUMPS_MAX), stop }
     }
 }
 
@@ -94,20 +95,31 @@ impl DumpFilter {
 }
 
 /// Handles `/dump`.
-pub(super) async fn dump(State(dumps): State<Dumps>, Parameters(filter): Parameters<DumpFilter>) -> Response {
-    dump_response(dumps, &filter, STALL_TIMEOUT)
+pub(super) async fn dump(
+    State(dumps): State<Dumps>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    Parameters(filter): Parameters<DumpFilter>,
+) -> Response {
+    dump_response(dumps, namespace, &filter, STALL_TIMEOUT)
 }
 
 /// Starts a dump, whose reader has `piece_timeout` for each piece. A client that has stopped reading would otherwise keep
 /// one of the few permits for dumps.
-fn dump_response(dumps: Dumps, filter: &DumpFilter, piece_timeout: Duration) -> Response {
-    let Ok(permit) = Arc::clone(&dumps.permits).try_acquire_owned() else {
+fn dump_response(
+    dumps: Dumps,
+    namespace: NamespaceId,
+    filter: &DumpFilter,
+    piece_timeout: Duration,
+) -> Response {
+    let Some(permit) = dumps.permits.try_acquire(namespace, 1) else {
         let error = "the router has reached its limit of concurrent dumps; retry later".to_owned();
         return (StatusCode::TOO_MANY_REQUESTS, Json(ErrorResponse { error })).into_response();
     };
 
     let mut workers = Vec::new();
-    for partition in dumps.catalog.partitions() {
+    let mut partitions = dumps.catalog.partitions();
+    partitions.retain(|partition| partition.key().namespace() == namespace);
+    for partition in partitions {
         for worker in partition.workers() {
             if filter.matches(&partition, &worker) {
                 workers.push((Arc::clone(&partition), worker));
@@ -199,12 +211,18 @@ mod tests {
             dumps.catalog.register(&partition, &WorkerKey::new("e", rank).unwrap(), 0).unwrap();
         }
         let ask = |piece_timeout_ms| {
-            dump_response(dumps.clone(), &DumpFilter::default(), Duration::from_millis(piece_timeout_ms))
+            dump_response(
+                dumps.clone(),
+                NamespaceId::DEFAULT,
+                &DumpFilter::default(),
+                Duration::from_millis(piece_timeout_ms),
+            )
         };
         let unread: Vec<Response> = (0..DUMPS_MAX).map(|_| ask(100)).collect();
         assert_eq!(ask(100).status(), StatusCode::TOO_MANY_REQUESTS);
-        let all = u32::try_from(DUMPS_MAX).unwrap();
-        drop(Arc::clone(&dumps.permits).acquire_many_owned(all).await.unwrap());
+        while !dumps.permits.is_unused() {
+            tokio::task::yield_now().await;
+        }
         let whole = to_bytes(ask(60_000).into_body(), usize::MAX).await.unwrap();
         assert_eq!(whole.iter().filter(|byte| **byte == b'\n').count(), 9);
         for answer in unread {

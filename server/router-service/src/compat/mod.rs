@@ -12,12 +12,14 @@ use axum::extract::{Query as Parameters, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use hearth_cluster::CommandError;
+use hearth_proto::NamespaceId;
 use hearth_proto::v1::RefusalReason;
 use hearth_router::catalog::{
     Catalog, Partition, PartitionSelector, Query, QueryError, QueryResult, SelectError, hashes,
 };
+use hearth_service_common::grpc::request::CallerNamespace;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -27,11 +29,11 @@ use self::requests::{
 };
 use self::responses::InstanceMatches;
 use crate::api::PrefixLookup;
-use crate::error::FollowError;
+use crate::error::{FollowError, UNKNOWN_GROUP};
 use crate::ingest::Registry;
 use crate::json::{ErrorResponse, JsonError, parse_json};
-use crate::partition_names::served_name;
 use crate::run_request;
+use crate::tenancy::partition_names::{DEFAULT_TENANT, served_name};
 
 /// Nesting depth of the field `token_ids` in a query. The parser exempts that list from its limit of JSON values.
 const TOKENS_DEPTH: Option<usize> = Some(1);
@@ -64,6 +66,8 @@ enum CompatError {
         SelectError::UnknownPartition
     )]
     UnknownModel { served_names: Vec<String> },
+    #[error("{UNKNOWN_GROUP}")]
+    UnknownGroup,
     #[error(transparent)]
     Select(#[from] SelectError),
     #[error(transparent)]
@@ -82,9 +86,10 @@ impl CompatError {
             )) => StatusCode::SERVICE_UNAVAILABLE,
             // A limit of publishers, partitions or workers is reached, or the cluster has refused the change.
             Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
-            Self::UnknownWorker | Self::UnknownModel { .. } | Self::Select(SelectError::UnknownPartition) => {
-                StatusCode::NOT_FOUND
-            }
+            Self::UnknownWorker
+            | Self::UnknownModel { .. }
+            | Self::UnknownGroup
+            | Self::Select(SelectError::UnknownPartition) => StatusCode::NOT_FOUND,
             Self::Select(SelectError::Ambiguous { .. }) => StatusCode::BAD_REQUEST,
         }
     }
@@ -102,18 +107,30 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
 
 /// Handles `/register`: commits the registration of an engine's KV events, which the router then follows. The response
 /// does not wait for the connection to the engine.
-async fn register(State(registry): State<Arc<Registry>>, body: Bytes) -> Result<Response, CompatError> {
-    let registration = parse_body::<RegisterRequest>(&body)?.validate()?;
+async fn register(
+    State(registry): State<Arc<Registry>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Result<Response, CompatError> {
+    let registration = parse_body::<RegisterRequest>(&body)?.validate(namespace)?;
     let response = responses::register_response(&registration);
     registry.register(registration).await?;
     Ok((StatusCode::CREATED, Json(response)).into_response())
 }
 
 /// Handles `/unregister`: removes all registrations that match the request. It is an error if none matches.
-async fn unregister(State(registry): State<Arc<Registry>>, body: Bytes) -> Result<Response, CompatError> {
+async fn unregister(
+    State(registry): State<Arc<Registry>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Result<Response, CompatError> {
     let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
     let task_selector = selector.clone();
-    let removed = registry.unregister(move |key| task_selector.matches(&key.partition, &key.worker)).await?;
+    let removed = registry
+        .unregister(move |key| {
+            key.partition.namespace() == namespace && task_selector.matches(&key.partition, &key.worker)
+        })
+        .await?;
     if removed.is_empty() {
         return Err(CompatError::UnknownWorker);
     }
@@ -133,9 +150,11 @@ pub(super) struct WorkerFilter {
 /// Handles `/workers`: lists the engines whose KV events the router follows, with the state of their connections.
 async fn workers(
     State(registry): State<Arc<Registry>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
     Parameters(filter): Parameters<WorkerFilter>,
 ) -> Response {
     let mut workers = registry.workers().await;
+    workers.retain(|view| view.partition.namespace() == namespace);
     if let Some(model) = filter.model_name {
         workers.retain(|view| served_name(&view.partition) == model);
     }
@@ -145,39 +164,49 @@ async fn workers(
     Json(responses::instance_views(&workers)).into_response()
 }
 
-async fn query(State(lookup): State<Arc<PrefixLookup>>, body: Bytes) -> Result<Response, CompatError> {
-    answer_query(lookup, body, QueryRequest::by_tokens).await
+async fn query(
+    State(lookup): State<Arc<PrefixLookup>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
+    body: Bytes,
+) -> Result<Response, CompatError> {
+    answer_query(lookup, namespace, body, QueryRequest::by_tokens).await
 }
 
 async fn query_by_hash(
     State(lookup): State<Arc<PrefixLookup>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
     body: Bytes,
 ) -> Result<Response, CompatError> {
-    answer_query(lookup, body, QueryRequest::by_hash).await
+    answer_query(lookup, namespace, body, QueryRequest::by_hash).await
 }
 
 /// Parses and answers a query. A large query runs on a thread for blocking work, so that it does not delay other
 /// requests.
 async fn answer_query(
     lookup: Arc<PrefixLookup>,
+    namespace: NamespaceId,
     body: Bytes,
     validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
 ) -> Result<Response, CompatError> {
     run_request(body.len(), move || {
         let request = parse_json(&body, TOKENS_DEPTH).map_err(RequestError::from)?;
         let prefix_query = validate(request)?;
-        let matches = find_matches(&lookup, &prefix_query)?;
+        let matches = find_matches(&lookup, namespace, &prefix_query)?;
         Ok(Json(matches).into_response())
     })
     .await
 }
 
 /// Returns how many tokens of a chain each instance holds or can load from the nodes, in the format of the query.
-fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
+fn find_matches(
+    lookup: &PrefixLookup,
+    namespace: NamespaceId,
+    prefix_query: &PrefixQuery,
+) -> Result<InstanceMatches, CompatError> {
     let _timer = lookup.metrics.time_lookup();
-    let store_query = prefix_query.store_query();
+    let store_query = prefix_query.store_query(namespace);
     let store = lookup.store.find(&store_query);
-    let selector = prefix_query.partition_selector();
+    let selector = prefix_query.partition_selector(namespace);
     let engines = lookup.store.serving_engines(&store_query);
     let mut first_name_partitions = Vec::new();
     for model in engines.first_names().into_iter().filter(|&name| name != selector.model) {
@@ -188,8 +217,11 @@ fn find_matches(lookup: &PrefixLookup, prefix_query: &PrefixQuery) -> Result<Ins
         Ok(partitions) => partitions,
         // No engine of the model publishes events, but the store may have blocks.
         Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
+        Err(SelectError::UnknownPartition) if selector.tenant != DEFAULT_TENANT => {
+            return Err(CompatError::UnknownGroup);
+        }
         Err(SelectError::UnknownPartition) => {
-            return Err(CompatError::UnknownModel { served_names: lookup.store.served_names() });
+            return Err(CompatError::UnknownModel { served_names: lookup.store.served_names(namespace) });
         }
         Err(error) => return Err(error.into()),
     };
@@ -283,7 +315,11 @@ mod tests {
         validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
     ) -> Result<Value, CompatError> {
         let ask = serde_json::from_value(request).expect("a valid request");
-        let answer = find_matches(&routing().api.lookup, &validate(ask).expect("a valid query"))?;
+        let answer = find_matches(
+            &routing().api.lookup,
+            NamespaceId::DEFAULT,
+            &validate(ask).expect("a valid query"),
+        )?;
         Ok(serde_json::to_value(answer).expect("the response can be encoded"))
     }
 

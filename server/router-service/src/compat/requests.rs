@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::json::Hash64;
 use hearth_router::catalog::{KeyError, PartitionKey, PartitionSelector, WorkerKey};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ use utoipa::ToSchema;
 
 use crate::api::StoreQuery;
 use crate::ingest::{AddressError, PublisherAddress, Registration};
-use crate::partition_names::{DEFAULT_TENANT, model_with_salt, split_salt};
+use crate::tenancy::partition_names::{DEFAULT_TENANT, NAMESPACE_MARK, model_with_salt, split_salt};
 
 /// Error in a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +30,8 @@ pub(super) enum RequestError {
     LoraId,
     #[error("hashes already include the salt; omit `cache_salt`")]
     SaltWithHashes,
+    #[error("the name of a tenant must not begin with a control character; remove it")]
+    MarkedTenant,
 }
 
 /// Name of an instance. Dynamo uses numbers.
@@ -185,12 +188,16 @@ impl ModelScope {
 
 impl RegisterRequest {
     /// Checks the names, the block size and the addresses of the request, and returns them as a registration.
-    pub(super) fn validate(self) -> Result<Registration, RequestError> {
+    pub(super) fn validate(self, namespace: NamespaceId) -> Result<Registration, RequestError> {
+        if self.scope.tenant().starts_with(NAMESPACE_MARK) {
+            return Err(RequestError::MarkedTenant);
+        }
         let block_size = self.scope.block_size.ok_or(RequestError::Missing("`block_size`"))?;
         let lora = self.scope.lora()?;
         let model = self.scope.model()?;
         Ok(Registration {
-            partition: PartitionKey::new(&model, &self.scope.tenant(), lora.as_deref(), block_size)?,
+            partition: PartitionKey::new(&model, &self.scope.tenant(), lora.as_deref(), block_size)?
+                .in_namespace(namespace),
             worker: WorkerKey::new(&self.instance_id.to_string(), self.dp_rank.unwrap_or(0))?,
             has_numeric_name: self.instance_id.has_numeric_name(),
             uses_dynamo_format: self.scope.uses_dynamo_format(),
@@ -273,13 +280,14 @@ impl PrefixQuery {
     }
 
     /// Returns the query for the store, which needs tokens to find anything.
-    pub(super) fn store_query(&self) -> StoreQuery<'_> {
+    pub(super) fn store_query(&self, namespace: NamespaceId) -> StoreQuery<'_> {
         let tokens = match &self.chain {
             QueriedChain::Tokens(tokens) => tokens.as_slice(),
             QueriedChain::Sequence(_) | QueriedChain::Local(_) => &[],
         };
         let (model, additional_salt) = split_salt(&self.model);
         StoreQuery {
+            namespace,
             model,
             has_additional_salt: additional_salt.is_some(),
             tenant: &self.tenant,
@@ -290,8 +298,9 @@ impl PrefixQuery {
         }
     }
 
-    pub(super) fn partition_selector(&self) -> PartitionSelector<'_> {
+    pub(super) fn partition_selector(&self, namespace: NamespaceId) -> PartitionSelector<'_> {
         PartitionSelector {
+            namespace,
             model: &self.model,
             tenant: &self.tenant,
             lora: self.lora.as_deref(),
@@ -338,10 +347,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::partition_names::model_and_salt;
+    use crate::tenancy::partition_names::model_and_salt;
 
     fn register(request: serde_json::Value) -> Result<Registration, RequestError> {
-        serde_json::from_value::<RegisterRequest>(request).map_err(crate::json::JsonError::from)?.validate()
+        serde_json::from_value::<RegisterRequest>(request)
+            .map_err(crate::json::JsonError::from)?
+            .validate(NamespaceId::DEFAULT)
     }
 
     #[test]

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
 use crate::api::{StoreMatches, WorkerStore};
 use crate::ingest::{EngineKey, Registration, WorkerView};
-use crate::partition_names::model_and_salt;
+use crate::tenancy::partition_names::model_and_salt;
 
 /// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
 /// the tokens in the accelerator memory of each rank.

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::{FromRequest, Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -12,6 +13,8 @@ use futures::TryStreamExt;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{ForwardHttpRequest, HttpHead};
+use hearth_service_common::grpc::request::CallerNamespace;
+use hearth_service_common::peers::request_in;
 use tonic::Status;
 
 use super::{Destination, FORWARD_TIMEOUT, Forwarder, RouterConnection, RouterUnavailable};
@@ -21,6 +24,7 @@ use crate::ingest::REGISTER_TIMEOUT;
 /// to the local handler. Otherwise it is forwarded in a gRPC call, and the router's response is returned.
 pub(crate) async fn forward_http(
     State(forwarder): State<Arc<Forwarder>>,
+    Extension(CallerNamespace(namespace)): Extension<CallerNamespace>,
     request: Request,
     next: Next,
 ) -> Result<Response, RouterUnavailable> {
@@ -36,7 +40,9 @@ pub(crate) async fn forward_http(
         Err(rejection) => return Ok(rejection.into_response()),
     };
     let path_and_query = uri.path_and_query().map(ToString::to_string).unwrap_or_default();
-    let request = ForwardHttpRequest { cluster_id: router.cluster_id(), method, path_and_query, body };
+    let message = ForwardHttpRequest { cluster_id: router.scope(namespace), method, path_and_query, body };
+    let request =
+        request_in(&router.cluster, namespace, message).ok_or(RouterUnavailable::NamespaceDeleted)?;
 
     let timeout = match uri.path() {
         // The router waits for a commit before it answers these requests.
@@ -59,7 +65,10 @@ pub(crate) async fn forward_http(
 
 impl RouterConnection {
     /// Sends a request, and returns the response when its whole body has arrived.
-    async fn collect_response(&self, request: ForwardHttpRequest) -> Result<Response, Status> {
+    async fn collect_response(
+        &self,
+        request: tonic::Request<ForwardHttpRequest>,
+    ) -> Result<Response, Status> {
         let (head, body) = self.stream_response(request).await?.into_parts();
         let body = axum::body::to_bytes(body, GRPC_MESSAGE_BYTES_MAX).await;
         let body = body.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -68,7 +77,7 @@ impl RouterConnection {
 
     /// Forwards an HTTP request to the router, and returns the response as soon as its status and headers have arrived.
     /// The body arrives while the caller reads it.
-    async fn stream_response(&self, request: ForwardHttpRequest) -> Result<Response, Status> {
+    async fn stream_response(&self, request: tonic::Request<ForwardHttpRequest>) -> Result<Response, Status> {
         let mut client =
             RouterNodesClient::new(self.channel.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let mut messages = client.forward_http(request).await?.into_inner();

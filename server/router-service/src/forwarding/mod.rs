@@ -4,9 +4,10 @@
 //! cannot circulate while the nodes disagree about the router.
 //!
 //! The node that receives a call from a client checks the client's permissions, and counts the call's memory for the
-//! client's connection. It then calls the router with its own certificate. This grants nothing more, because the
-//! permission for a call depends only on its path, and the answer does not depend on the caller (INV-TENANT). The
-//! report of an engine does depend on its caller, and is forwarded in a call of its own that only nodes may use.
+//! client's connection. It then calls the router with its own certificate, and names the client's namespace. This grants
+//! nothing more, because the permission for a call depends only on its path, and the answer only on the namespace
+//! (INV-TENANT). The report of an engine also depends on its sender's address, and is forwarded in a call of its own that
+//! only nodes may use.
 
 mod http;
 mod service;
@@ -25,11 +26,11 @@ use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{ReportEngineRequest, ReportEngineResponse};
 use hearth_proto::router_nodes::ForwardEngineReportRequest;
 use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
-use hearth_proto::{NamespaceId, TraceParent, v1};
-use hearth_service_common::grpc::request::deadline_of;
-use hearth_service_common::peers::open_channel;
+use hearth_proto::{ClusterId, NamespaceId, TraceParent, v1};
+use hearth_service_common::grpc::request::{deadline_of, namespace_of};
+use hearth_service_common::peers::{open_channel, request_in};
 use parking_lot::Mutex;
-use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -42,7 +43,7 @@ use crate::node::OwnNode;
 /// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
 /// been replaced.
 pub(crate) const FORWARD_TIMEOUT: Duration = PEER_CALL_TIMEOUT;
-/// Header that marks a forwarded gRPC call. Its value is the id of the cluster.
+/// Header that marks a forwarded gRPC call. Its value is the result of [`scope_of`].
 const FORWARDED_HEADER: &str = "hearth-forwarded-bin";
 
 const _: () = assert!(
@@ -78,6 +79,8 @@ pub(crate) enum RouterUnavailable {
         "the router on node {name:?} does not answer ({cause}); retry, another node takes over if it has failed"
     )]
     Unanswered { name: String, cause: String },
+    #[error("the namespace was deleted during this call")]
+    NamespaceDeleted,
 }
 
 /// Decides which node answers a call, and owns the connection to the router.
@@ -95,14 +98,14 @@ impl Forwarder {
 
     /// Returns the node that answers a gRPC call: this node, or the router to which the call has to be forwarded. A
     /// call that another node has already forwarded is answered here or refused, so that calls cannot circulate.
-    pub(crate) async fn grpc_destination(
+    pub(crate) async fn grpc_destination<Q: Sync>(
         &self,
-        metadata: &MetadataMap,
+        request: &Request<Q>,
     ) -> Result<Destination, RouterUnavailable> {
-        let Some(cluster_id) = metadata.get_bin(FORWARDED_HEADER) else {
+        let Some(scope) = request.metadata().get_bin(FORWARDED_HEADER) else {
             return self.destination().await;
         };
-        self.accept_forwarded(&cluster_id.to_bytes().unwrap_or_default()).await?;
+        self.accept_forwarded(&scope.to_bytes().unwrap_or_default(), namespace_of(request)).await?;
         Ok(Destination::ThisNode)
     }
 
@@ -141,10 +144,10 @@ impl Forwarder {
     }
 
     /// Checks that this node is the router of the cluster from which a call was forwarded. A node of another cluster
-    /// may have taken the address of the router.
-    async fn accept_forwarded(&self, cluster_id: &[u8]) -> Result<(), RouterUnavailable> {
+    /// may have taken the address of the router. `namespace` is the one in which this node has authorized the call.
+    async fn accept_forwarded(&self, scope: &[u8], namespace: NamespaceId) -> Result<(), RouterUnavailable> {
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
-        if cluster_id != cluster.cluster_id().0 || !cluster.is_router() {
+        if scope != scope_of(cluster.cluster_id(), namespace) || !cluster.is_router() {
             return Err(RouterUnavailable::NotRouter { name: cluster.name().to_owned() });
         }
         self.registry.finish_takeover().await;
@@ -188,13 +191,16 @@ impl RouterConnection {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
+        let namespace = namespace_of(&received);
         let (metadata, _, message) = received.into_parts();
         let timeout = deadline_of(&metadata).saturating_duration_since(Instant::now()).min(FORWARD_TIMEOUT);
 
-        let mut request = Request::new(message);
+        let mut request =
+            request_in(&self.cluster, namespace, message).ok_or(RouterUnavailable::NamespaceDeleted)?;
         request.set_timeout(timeout);
-        let cluster_id = BinaryMetadataValue::from_bytes(&self.cluster_id());
-        request.metadata_mut().insert_bin(FORWARDED_HEADER, cluster_id);
+        request
+            .metadata_mut()
+            .insert_bin(FORWARDED_HEADER, BinaryMetadataValue::from_bytes(&self.scope(namespace)));
         if let Some(trace) = metadata.get(TraceParent::HEADER) {
             request.metadata_mut().insert(TraceParent::HEADER, trace.clone());
         }
@@ -218,7 +224,7 @@ impl RouterConnection {
         timeout: Duration,
     ) -> Result<Option<ReportEngineResponse>, Status> {
         let request = ForwardEngineReportRequest {
-            cluster_id: self.cluster_id(),
+            cluster_id: self.cluster.cluster_id().0.to_vec().into(),
             namespace_id: namespace.0,
             report: Some(report),
             sender_host,
@@ -233,14 +239,27 @@ impl RouterConnection {
         }
     }
 
-    fn cluster_id(&self) -> Bytes {
-        self.cluster.cluster_id().0.to_vec().into()
+    fn scope(&self, namespace: NamespaceId) -> Bytes {
+        scope_of(self.cluster.cluster_id(), namespace)
     }
 
     /// Returns the error for a call that this router has not answered.
     fn unanswered(&self, cause: impl ToString) -> RouterUnavailable {
         RouterUnavailable::Unanswered { name: self.node.name.clone(), cause: cause.to_string() }
     }
+}
+
+/// Returns the value with which a call between nodes states its cluster and its namespace: the id of the cluster, followed
+/// by that of the namespace unless it is the default one.
+///
+/// A node of an earlier build ignores the header that names a namespace. It takes the longer value for another cluster, so
+/// it refuses a tenant's call instead of executing it in the default namespace (INV-TENANT, INV-WIRE).
+pub(crate) fn scope_of(cluster: ClusterId, namespace: NamespaceId) -> Bytes {
+    let mut scope = cluster.0.to_vec();
+    if namespace != NamespaceId::DEFAULT {
+        scope.extend(namespace.0.to_le_bytes());
+    }
+    scope.into()
 }
 
 /// Whether an error status is the router's own answer to a call, as opposed to a failure to reach the router. A failed

@@ -13,11 +13,11 @@ use hearth_proto::router_nodes::{
     ListEvictionsResponse,
 };
 use hearth_proto::{ClusterId, NamespaceId};
-use hearth_service_common::grpc::request::keys_of;
+use hearth_service_common::grpc::request::{CallerNamespace, keys_of, namespace_of};
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 
-use super::Forwarder;
+use super::{Forwarder, scope_of};
 use crate::ingest::EngineReports;
 use crate::node::OwnNode;
 
@@ -39,12 +39,14 @@ impl RouterNodes for RouterNodesService {
         &self,
         request: Request<ForwardHttpRequest>,
     ) -> Result<Response<Self::ForwardHttpStream>, Status> {
-        let ForwardHttpRequest { cluster_id, method, path_and_query, body } = request.into_inner();
-        self.forwarder.accept_forwarded(&cluster_id).await?;
+        let namespace = namespace_of(&request);
+        let ForwardHttpRequest { cluster_id: scope, method, path_and_query, body } = request.into_inner();
+        self.forwarder.accept_forwarded(&scope, namespace).await?;
 
         let request = axum::http::Request::builder()
             .method(method.as_str())
             .uri(path_and_query)
+            .extension(CallerNamespace(namespace))
             .body(Body::from(body))
             .map_err(|error| Status::invalid_argument(format!("the request is not valid HTTP: {error}")))?;
         let Ok(mut response) = self.http_routes.clone().oneshot(request).await;
@@ -71,7 +73,7 @@ impl RouterNodes for RouterNodesService {
     ) -> Result<Response<ReportEngineResponse>, Status> {
         let ForwardEngineReportRequest { cluster_id, namespace_id, report, sender_host } =
             request.into_inner();
-        self.forwarder.accept_forwarded(&cluster_id).await?;
+        self.forwarder.accept_forwarded(&cluster_id, NamespaceId::DEFAULT).await?;
         let response =
             self.reports.receive(NamespaceId(namespace_id), report.unwrap_or_default(), &sender_host).await?;
         Ok(Response::new(response))
@@ -82,15 +84,16 @@ impl RouterNodes for RouterNodesService {
         &self,
         request: Request<ListEvictionsRequest>,
     ) -> Result<Response<ListEvictionsResponse>, Status> {
-        let ListEvictionsRequest { cluster_id, keys } = request.into_inner();
-        if cluster_id[..] != self.cluster_id.0 {
+        let namespace = namespace_of(&request);
+        let ListEvictionsRequest { cluster_id: scope, keys } = request.into_inner();
+        if scope != scope_of(self.cluster_id, namespace) {
             let own_id = self.cluster_id;
             return Err(Status::failed_precondition(format!(
                 "this node belongs to another cluster, {own_id}"
             )));
         }
         let keys = keys_of(&keys, 1)?;
-        let blocks = self.node.eviction_records(&keys);
+        let blocks = self.node.eviction_records(namespace, &keys);
         Ok(Response::new(ListEvictionsResponse { blocks }))
     }
 }

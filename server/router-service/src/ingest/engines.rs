@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use hearth_cluster::PurgeEpochs;
+use hearth_proto::limits::SharedUse;
 use hearth_proto::router::{EngineAdapter, EngineProblem, PromptTokens, ReportEngineRequest, SharingState};
 use hearth_proto::{ModelTag, NamespaceId, NodeId};
 use hearth_router::catalog::WorkerKey;
@@ -20,7 +21,7 @@ pub(crate) const REPORT_INTERVAL_MS_MIN: u32 = 1_000;
 /// namespace.
 const ENGINES_PER_INTERVAL_MS: u32 = 2;
 /// Engines that lengthen the pause between two requests with KV events by a millisecond. The router receives at most about
-/// 20,000 such requests per second, however short the steps of the engines are.
+/// 20,000 such requests per second from a namespace, however short the steps of the engines are.
 const ENGINES_PER_EVENT_PAUSE_MS: usize = 20;
 /// Time after its last report for which an engine counts as running. One lost report does not end it.
 const RUNNING_MS: u64 = 20_000;
@@ -107,7 +108,11 @@ pub(crate) type ModelEngines = Arc<[Arc<ReportingEngine>]>;
 
 /// The engines of all namespaces. Only the first report of a process may visit other engines.
 #[derive(Default)]
-pub(crate) struct EngineTable(BTreeMap<NamespaceId, NamespaceEngines>);
+pub(crate) struct EngineTable {
+    namespaces: BTreeMap<NamespaceId, NamespaceEngines>,
+    /// What the deleted namespaces add to the revision of the table, so that it never repeats.
+    removed_revisions: u64,
+}
 
 #[derive(Default)]
 struct NamespaceEngines {
@@ -228,7 +233,8 @@ impl EngineTable {
         sender_host: &str,
         now_ms: u64,
     ) -> Result<RecordedReport, ApiError> {
-        let table = self.0.entry(namespace).or_default();
+        let adapters = self.adapters_to_keep(namespace, report);
+        let table = self.namespaces.entry(namespace).or_default();
         let previous = table.engines.get(&report.process).cloned();
         if previous.is_none() {
             table.make_space(report, now_ms)?;
@@ -249,9 +255,6 @@ impl EngineTable {
             recent_tokens.current.add(&new_tokens);
         }
 
-        // The router looks up only blocks of the default namespace.
-        let adapters =
-            if namespace == NamespaceId::DEFAULT { table.adapters_to_keep(report) } else { Vec::new() };
         // An engine keeps its host and its name, even if a later report comes from another of its addresses.
         let sender_host = previous.as_ref().map_or(sender_host, |engine| &engine.sender_host);
         let own_name = previous.as_ref().and_then(|engine| engine.worker.clone());
@@ -264,7 +267,9 @@ impl EngineTable {
             .filter(|name| worker.as_ref().is_none_or(|worker| worker.instance() == name));
         let engine = ReportingEngine {
             models: report.models.clone(),
-            publisher: worker.as_ref().and_then(|worker| table.publisher_of(report, sender_host, worker)),
+            publisher: worker
+                .as_ref()
+                .and_then(|worker| table.publisher_of(namespace, report, sender_host, worker)),
             worker,
             is_name_taken,
             sender_host: sender_host.to_owned(),
@@ -304,9 +309,39 @@ impl EngineTable {
         })
     }
 
-    /// Records that a request with a priority was placed on an engine of the default namespace.
-    pub(crate) fn record_priority(&mut self, model: &str, worker: &WorkerKey, now_ms: u64) {
-        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
+    /// Returns the adapters of a report, or none if the adapters of all engines would then exceed their limit. Lookups
+    /// assume that an engine without adapters has those of the other engines.
+    fn adapters_to_keep(&self, namespace: NamespaceId, report: &ReportEngineRequest) -> Vec<EngineAdapter> {
+        if report.adapters.is_empty() {
+            return Vec::new();
+        }
+        let table = self.namespaces.get(&namespace);
+        let previous = table.and_then(|table| table.engines.get(&report.process));
+        let replaced_bytes = previous.map_or(0, |engine| engine.adapters_bytes);
+        let own_bytes = table.map_or(0, |table| table.adapters_bytes);
+        let total_bytes: usize = self.namespaces.values().map(|table| table.adapters_bytes).sum();
+        let used = SharedUse { own: own_bytes - replaced_bytes, total: total_bytes - replaced_bytes };
+        if !used.allows(adapters_bytes(&report.adapters), ALL_ADAPTERS_BYTES_MAX) {
+            return Vec::new();
+        }
+
+        let mut adapters = report.adapters.clone();
+        for adapter in &mut adapters {
+            // A decoded id refers to the buffer of its whole request, and would keep that buffer in memory.
+            adapter.id = adapter.id.to_vec().into();
+        }
+        adapters
+    }
+
+    /// Records that a request with a priority was placed on an engine.
+    pub(crate) fn record_priority(
+        &mut self,
+        namespace: NamespaceId,
+        model: &str,
+        worker: &WorkerKey,
+        now_ms: u64,
+    ) {
+        let Some(table) = self.namespaces.get_mut(&namespace) else { return };
         if let Some(process) = table.processes_by_name.get(&(model.to_owned(), worker.clone()))
             && let Some(engine) = table.engines.get_mut(process).filter(|engine| engine.ignores_priority)
         {
@@ -314,15 +349,16 @@ impl EngineTable {
         }
     }
 
-    /// Returns the running engine of the default namespace with this id and rank. If several claim the id, the result is
+    /// Returns the running engine of a namespace with this id and rank. If several claim the id, the result is
     /// `None`, so that no engine receives the requests of another one.
     pub(crate) fn find_by_id(
         &self,
+        namespace: NamespaceId,
         engine_id: &str,
         dp_rank: u32,
         now_ms: u64,
     ) -> Option<Arc<ReportingEngine>> {
-        let table = self.0.get(&NamespaceId::DEFAULT)?;
+        let table = self.namespaces.get(&namespace)?;
         let later_ids = table.ids.range((engine_id.to_owned(), dp_rank, String::new())..);
         let with_id = later_ids.take_while(|(id, rank, _)| id == engine_id && *rank == dp_rank);
         let engines = with_id.map(|(_, _, process)| &table.engines[process]);
@@ -333,17 +369,22 @@ impl EngineTable {
         }
     }
 
-    /// Returns the engine of the default namespace that has this name in placements.
-    pub(crate) fn find_by_name(&self, model: &str, worker: &WorkerKey) -> Option<Arc<ReportingEngine>> {
-        let table = self.0.get(&NamespaceId::DEFAULT)?;
+    /// Returns the engine of a namespace that has this name in placements.
+    pub(crate) fn find_by_name(
+        &self,
+        namespace: NamespaceId,
+        model: &str,
+        worker: &WorkerKey,
+    ) -> Option<Arc<ReportingEngine>> {
+        let table = self.namespaces.get(&namespace)?;
         let process = table.processes_by_name.get(&(model.to_owned(), worker.clone()))?;
         Some(Arc::clone(&table.engines[process]))
     }
 
-    /// Returns the remembered engines of the default namespace that serve a model. Their names, nodes, layouts and adapters
+    /// Returns the remembered engines of a namespace that serve a model. Their names, nodes, layouts and adapters
     /// are current, and their other fields may be old.
-    pub(crate) fn engines_serving(&mut self, model: &str) -> ModelEngines {
-        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return ModelEngines::default() };
+    pub(crate) fn engines_serving(&mut self, namespace: NamespaceId, model: &str) -> ModelEngines {
+        let Some(table) = self.namespaces.get_mut(&namespace) else { return ModelEngines::default() };
         if let Some(engines) = table.by_model.get(model) {
             return Arc::clone(engines);
         }
@@ -360,36 +401,37 @@ impl EngineTable {
 
     /// Returns a number that changes whenever the result of [`Self::publishers`] does.
     pub(super) fn revision(&self) -> u64 {
-        self.0.get(&NamespaceId::DEFAULT).map_or(0, |table| table.revision)
+        self.removed_revisions + self.namespaces.values().map(|table| table.revision).sum::<u64>()
     }
 
     /// Returns how long an engine waits after a request with KV events before it sends the next one.
-    pub(super) fn event_pause_ms(&self) -> u32 {
-        let engine_count = self.0.get(&NamespaceId::DEFAULT).map_or(0, |table| table.ids.len());
+    pub(super) fn event_pause_ms(&self, namespace: NamespaceId) -> u32 {
+        let engine_count = self.namespaces.get(&namespace).map_or(0, |table| table.ids.len());
         (engine_count / ENGINES_PER_EVENT_PAUSE_MS) as u32
     }
 
-    /// Returns the publishers of the running engines of the default namespace.
+    /// Returns the publishers of the running engines of all namespaces.
     pub(super) fn publishers(&self) -> Vec<AnnouncedPublisher> {
-        let running = self.engines(NamespaceId::DEFAULT).filter(|engine| engine.is_listed);
+        let engines = self.namespaces.values().flat_map(|table| table.engines.values());
+        let running = engines.filter(|engine| engine.is_listed);
         running.filter_map(|engine| engine.publisher.clone()).collect()
     }
 
     /// Returns the remembered engines of a namespace.
     pub(crate) fn engines(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ReportingEngine>> {
-        self.0.get(&namespace).into_iter().flat_map(|table| table.engines.values())
+        self.namespaces.get(&namespace).into_iter().flat_map(|table| table.engines.values())
     }
 
     /// Returns the tokens of each model of a namespace.
     pub(crate) fn totals(&self, namespace: NamespaceId) -> BTreeMap<String, PromptTokens> {
-        self.0.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
+        self.namespaces.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
     }
 
     /// Takes the engines that have fallen silent out of placements, and removes those that have not reported for
-    /// `REMEMBERED_MS`. Returns the removed ones of the default namespace, because only they can be workers of the fleet.
-    pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<Arc<ReportingEngine>> {
+    /// `REMEMBERED_MS`. Returns the removed ones, each with its namespace.
+    pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<(NamespaceId, Arc<ReportingEngine>)> {
         let mut expired = Vec::new();
-        for (namespace, table) in &mut self.0 {
+        for (namespace, table) in &mut self.namespaces {
             let is_due = |engine: &ReportingEngine| {
                 engine.is_expired(now_ms) || (engine.is_listed && !engine.is_running(now_ms))
             };
@@ -405,12 +447,17 @@ impl EngineTable {
                 }
                 table.remove(&process);
                 table.begin_revision();
-                if *namespace == NamespaceId::DEFAULT {
-                    expired.push(engine);
-                }
+                expired.push((*namespace, engine));
             }
         }
         expired
+    }
+
+    /// Forgets the engines and the token counts of the namespaces for which `keep` returns false.
+    pub(crate) fn retain_namespaces(&mut self, keep: impl Fn(NamespaceId) -> bool) {
+        for (_, table) in self.namespaces.extract_if(.., |namespace, _| !keep(*namespace)) {
+            self.removed_revisions += table.revision + 1;
+        }
     }
 }
 
@@ -496,11 +543,12 @@ impl NamespaceEngines {
     /// Returns the publisher in a report. It keeps its revision if the process has announced it before.
     fn publisher_of(
         &self,
+        namespace: NamespaceId,
         report: &ReportEngineRequest,
         sender_host: &str,
         worker: &WorkerKey,
     ) -> Option<AnnouncedPublisher> {
-        let source = registration::event_source(report, sender_host, worker)?;
+        let source = registration::event_source(namespace, report, sender_host, worker)?;
         let earlier = self.engines.get(&report.process).and_then(|engine| engine.publisher.as_ref());
         let revision = match earlier {
             Some(earlier) if earlier.source == source => earlier.revision,
@@ -524,26 +572,6 @@ impl NamespaceEngines {
         let oldest_process = oldest_process.clone();
         self.remove(&oldest_process);
         Ok(())
-    }
-
-    /// Returns the adapters of a report, or none if the adapters of all engines would then exceed their limit. Lookups
-    /// assume that an engine without adapters has those of the other engines.
-    fn adapters_to_keep(&self, report: &ReportEngineRequest) -> Vec<EngineAdapter> {
-        if report.adapters.is_empty() {
-            return Vec::new();
-        }
-        let own_bytes = self.engines.get(&report.process).map_or(0, |engine| engine.adapters_bytes);
-        let used_bytes = self.adapters_bytes - own_bytes;
-        if used_bytes + adapters_bytes(&report.adapters) > ALL_ADAPTERS_BYTES_MAX {
-            return Vec::new();
-        }
-
-        let mut adapters = report.adapters.clone();
-        for adapter in &mut adapters {
-            // A decoded id refers to the buffer of its whole request, and would keep that buffer in memory.
-            adapter.id = adapter.id.to_vec().into();
-        }
-        adapters
     }
 
     /// Adds tokens to the total of a model, unless the model is new and the limit of models is reached.
@@ -618,7 +646,7 @@ mod tests {
         assert!(table.record(DEFAULT, &named("b"), None, "other", 1).unwrap().engine.is_name_taken);
         table.record(NamespaceId(1), &named("t"), None, "other", 2).unwrap();
         assert_eq!(names(&table), [Some("e"), None]);
-        assert!(table.find_by_id("id", 0, 2).is_none(), "two engines claim the id");
+        assert!(table.find_by_id(DEFAULT, "id", 0, 2).is_none(), "two engines claim the id");
         let endpoints = |table: &EngineTable| -> Vec<String> {
             let publishers = table.publishers();
             let registrations = publishers.iter().filter_map(|publisher| publisher.source.registration());
@@ -628,7 +656,7 @@ mod tests {
 
         table.record(DEFAULT, &named("b"), None, "other", RUNNING_MS).unwrap();
         assert_eq!(endpoints(&table), ["tcp://other:5557"]);
-        assert!(table.find_by_id("id", 0, RUNNING_MS).is_some());
+        assert!(table.find_by_id(DEFAULT, "id", 0, RUNNING_MS).is_some());
         // A late report of the replaced process does not take the name back.
         table.record(DEFAULT, &named("a"), None, "h", RUNNING_MS).unwrap();
         assert_eq!(names(&table), [None, Some("e")]);
@@ -689,7 +717,7 @@ mod tests {
             |alias: &str| ReportEngineRequest { models: vec!["m".into(), alias.into()], ..named("a") };
         table.record(DEFAULT, &with_alias("old"), None, "h", 0).unwrap();
         assert_eq!(table.record(DEFAULT, &with_alias("new"), None, "h", 1).unwrap().dropped_models, ["old"]);
-        assert_eq!(["m", "old", "new"].map(|model| table.engines_serving(model).len()), [1, 0, 1]);
+        assert_eq!(["m", "old", "new"].map(|model| table.engines_serving(DEFAULT, model).len()), [1, 0, 1]);
     }
 
     #[test]
@@ -706,13 +734,13 @@ mod tests {
         let mut table = EngineTable::default();
         table.record(DEFAULT, &named("a"), None, "h", 0).unwrap();
         let revision = table.revision();
-        let engines = table.engines_serving("m");
+        let engines = table.engines_serving(DEFAULT, "m");
         table.record(DEFAULT, &named("a"), None, "another address", 1_000).unwrap();
         table.expire(1_000);
-        assert!(table.revision() == revision && Arc::ptr_eq(&engines, &table.engines_serving("m")));
+        assert!(table.revision() == revision && Arc::ptr_eq(&engines, &table.engines_serving(DEFAULT, "m")));
 
         table.record(DEFAULT, &ReportEngineRequest { node_id: 7, ..named("a") }, None, "h", 2_000).unwrap();
-        assert_eq!(table.engines_serving("m")[0].node, Some(NodeId(7)));
+        assert_eq!(table.engines_serving(DEFAULT, "m")[0].node, Some(NodeId(7)));
     }
 
     #[test]

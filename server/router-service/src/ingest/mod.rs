@@ -329,7 +329,8 @@ impl EngineFeed {
             return Err("too_many_adapters");
         }
         let key = PartitionKey::new(registered.model(), registered.tenant(), lora, registered.block_size())
-            .map_err(|_| "invalid_adapter")?;
+            .map_err(|_| "invalid_adapter")?
+            .in_namespace(registered.namespace());
         let worker = WorkerKey::new(self.worker.instance(), rank)
             .map_err(|_| "invalid_rank")?
             .with_publisher(self.publisher_id);

@@ -5,11 +5,12 @@
 
 use std::net::IpAddr;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::router::ReportEngineRequest;
 use hearth_router::catalog::{PartitionKey, WorkerKey};
 
 use super::address::PublisherAddress;
-use crate::partition_names::DEFAULT_TENANT;
+use crate::tenancy::partition_names::DEFAULT_TENANT;
 
 /// Characters of the random name of a process that distinguish the engines of a host.
 const PROCESS_CHARS: usize = 8;
@@ -130,18 +131,32 @@ pub(super) fn process_name(report: &ReportEngineRequest, host: &str) -> String {
     format!("{host}/{}", report.process.chars().take(PROCESS_CHARS).collect::<String>())
 }
 
+/// Returns the partition of the engines that use Hearth and serve a model; `None` if the name or the block size is invalid.
+pub(super) fn engine_partition(
+    namespace: NamespaceId,
+    model: &str,
+    block_tokens: u32,
+) -> Option<PartitionKey> {
+    Some(PartitionKey::new(model, DEFAULT_TENANT, None, block_tokens).ok()?.in_namespace(namespace))
+}
+
 /// Returns how the router follows the events of an engine on `host`; `None` if it has none yet.
 pub(super) fn event_source(
+    namespace: NamespaceId,
     report: &ReportEngineRequest,
     host: &str,
     worker: &WorkerKey,
 ) -> Option<EventSource> {
-    let partition =
-        |block_tokens| PartitionKey::new(&report.models[0], DEFAULT_TENANT, None, block_tokens).ok();
+    let partition = |block_tokens| engine_partition(namespace, &report.models[0], block_tokens);
     let Some(ports) = report.events else {
         let key = EngineKey { partition: partition(report.event_block_tokens)?, worker: worker.clone() };
         return Some(EventSource::Adapter { key, process: report.process.clone() });
     };
+    // The port may belong to another tenant's engine on the same host, whose prompts the router would then reveal to this
+    // one (INV-TENANT). Only adapters of 0.1.0 announce ports.
+    if namespace != NamespaceId::DEFAULT {
+        return None;
+    }
     let address = |port: u32| PublisherAddress::parse(&format!("tcp://{host}:{port}")).ok();
     Some(EventSource::Publisher(Registration {
         partition: partition(ports.block_tokens)?,
@@ -209,7 +224,8 @@ mod tests {
             };
             let worker = requested_name(&report, &host).unwrap();
             assert_eq!((worker.instance(), worker.dp_rank()), (format!("{expected}:5557").as_str(), 1));
-            let source = event_source(&report, &host, &worker).unwrap();
+            let source = event_source(NamespaceId::DEFAULT, &report, &host, &worker).unwrap();
+            assert_eq!(event_source(NamespaceId(1), &report, &host, &worker), None, "INV-TENANT");
             let publisher = source.registration().unwrap();
             assert_eq!(publisher.endpoint.to_string(), format!("tcp://{expected}:5558"));
             assert_eq!(publisher.replay, None);

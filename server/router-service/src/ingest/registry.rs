@@ -9,11 +9,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
-use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
-use hearth_proto::v1;
+use hearth_proto::limits::{PROPOSE_ATTEMPT_MS, SharedUse};
+use hearth_proto::{NamespaceId, v1};
 use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
-use hearth_router::placement::PlacementSettings;
-use hearth_router::workers::{FamilyId, Fleet};
+use hearth_router::workers::{FamilyId, ROUTER_SESSIONS_MAX};
 use hearth_service_common::zmtp::PUBLISHER_IDLE_MS;
 use metrics::gauge;
 use tokio::runtime::Handle;
@@ -29,6 +28,8 @@ use super::{EngineFeed, PublisherAddress};
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 use crate::node::OwnNode;
 use crate::non_empty;
+use crate::tenancy::Fleets;
+use crate::tenancy::partition_names::{split_namespace, with_namespace};
 use crate::usage::RecentUsage;
 
 /// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
@@ -55,7 +56,7 @@ pub(crate) struct Registry {
     is_active: AtomicBool,
     node: Arc<OwnNode>,
     catalog: Arc<Catalog>,
-    fleet: Arc<parking_lot::Mutex<Fleet>>,
+    fleets: Arc<Fleets>,
     reports: Arc<EngineReports>,
     usage: Arc<RecentUsage>,
     /// Threads that process KV events. They are separate, so that a burst does not delay Raft.
@@ -123,7 +124,7 @@ impl Registry {
     pub(crate) fn new(
         node: Arc<OwnNode>,
         catalog: Arc<Catalog>,
-        fleet: Arc<parking_lot::Mutex<Fleet>>,
+        fleets: Arc<Fleets>,
         reports: Arc<EngineReports>,
         usage: Arc<RecentUsage>,
         threads: Handle,
@@ -134,7 +135,7 @@ impl Registry {
             is_active: AtomicBool::new(false),
             node,
             catalog,
-            fleet,
+            fleets,
             reports,
             usage,
             threads,
@@ -240,11 +241,13 @@ impl Registry {
         self.stop.run_until_cancelled(both_loops).await;
     }
 
-    /// Applies changed registrations, and forgets silent engines, in an endless loop.
+    /// Applies changed registrations, and forgets silent engines, deleted namespaces and old sessions, in an endless loop.
     async fn poll_registrations(&self) {
         loop {
             self.refresh_registrations().await;
             self.reports.expire_engines();
+            self.fleets.retain(|namespace| self.node.has_namespace(namespace));
+            self.fleets.limit_sessions(ROUTER_SESSIONS_MAX);
             tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
         }
     }
@@ -261,14 +264,15 @@ impl Registry {
             match self.unregister_now(|key| expired.contains(key)).await {
                 Ok(removed) => tracing::info!(
                     count = removed.len(),
-                    "the registrations of unreachable publishers have expired"
+                    "the registrations of unreachable publishers or deleted namespaces have expired"
                 ),
                 Err(error) => tracing::debug!(%error, "expired registrations remain until the next attempt"),
             }
         }
     }
 
-    /// Returns the registrations that may expire, and whose publishers have been unreachable for `UNREACHABLE_MAX`.
+    /// Returns the registrations of deleted namespaces, and those that may expire and whose publishers have been unreachable
+    /// for `UNREACHABLE_MAX`.
     async fn find_expired_registrations(&self) -> BTreeSet<EngineKey> {
         let entries = self.entries.lock().await;
         let mut expired = BTreeSet::new();
@@ -277,6 +281,11 @@ impl Registry {
             let expires = followed.source.registration().is_some_and(|registration| registration.expires);
             if expires && disconnected_at.is_some_and(|at| at.elapsed() >= UNREACHABLE_MAX) {
                 expired.insert(key.clone());
+            }
+        }
+        for (registration, _) in &entries.in_cluster {
+            if !self.node.has_namespace(registration.partition.namespace()) {
+                expired.insert(registration.key());
             }
         }
         expired
@@ -322,7 +331,7 @@ impl Registry {
         entries.revision = 0;
         entries.in_cluster.clear();
         entries.announced_revision = 0;
-        *self.fleet.lock() = Fleet::new(PlacementSettings::default());
+        self.fleets.retain(|_| false);
         self.reports.clear();
         self.usage.clear();
     }
@@ -445,7 +454,8 @@ impl Registry {
             let cause = view.status.last_error.as_deref().unwrap_or("not connected yet");
             let address =
                 view.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
-            engines.push(format!("engine {}{address}: {cause}", view.worker.instance()));
+            let name = self.node.display_name(view.partition.namespace(), view.worker.instance());
+            engines.push(format!("engine {}{address}: {cause}", name.replace(char::is_control, " ")));
         }
         engines
     }
@@ -465,12 +475,14 @@ impl Registry {
         let endpoint = source.registration().map(|registration| registration.endpoint.to_string());
         tracing::info!(%partition, %worker, endpoint, "following a publisher of KV events");
 
+        let namespace = partition.namespace();
+        let fleet = self.fleets.of(namespace);
         if let Some(previous) = entries.followed.remove(&key) {
             previous.stop().await;
             // The worker has restarted, so its load and measurements are no longer valid.
             let worker_id = FamilyId::of(&partition).worker(&worker).id;
-            self.fleet.lock().reset_worker(worker_id);
-        } else if entries.followed.len() >= ROUTER_PUBLISHERS_MAX {
+            fleet.lock().reset_worker(worker_id);
+        } else if !entries.has_space_in(namespace) {
             return Err(FollowError::TooMany);
         }
 
@@ -479,19 +491,14 @@ impl Registry {
         let feed =
             EngineFeed::new(catalog, &partition, worker, entries.started_count, self.node.clock.now_ms())?;
         let status = Arc::new(SourceStatus::default());
-        let sink = EventSink {
-            feed,
-            clock: self.node.clock,
-            status: Arc::clone(&status),
-            fleet: Arc::clone(&self.fleet),
-        };
+        let sink = EventSink { feed, clock: self.node.clock, status: Arc::clone(&status), fleet };
         let stop = self.stop.child_token();
         let task = match source.clone() {
             EventSource::Publisher(Registration { endpoint, replay, .. }) => {
                 self.threads.spawn(ZmqSubscriber { endpoint, replay, sink }.run(stop.clone()))
             }
             EventSource::Adapter { process, .. } => {
-                self.threads.spawn(self.reports.inboxes.open(process, sink, stop.clone()))
+                self.threads.spawn(self.reports.inboxes.open(namespace, process, sink, stop.clone()))
             }
         };
         let replaced = entries.followed.insert(key, FollowedEngine { source, status, stop, task });
@@ -513,17 +520,31 @@ impl Registry {
         let family = FamilyId::of(partition);
         let has_workers = entries.followed.keys().any(|key| FamilyId::of(&key.partition) == family);
         if !has_workers {
-            self.fleet.lock().remove_family(family);
+            self.fleets.of(partition.namespace()).lock().remove_family(family);
         }
     }
 }
 
-/// Encodes the fields that identify a worker.
+impl RegistryEntries {
+    /// Returns whether the router may follow one more publisher of a namespace.
+    fn has_space_in(&self, namespace: NamespaceId) -> bool {
+        let total = self.followed.len();
+        // Counting visits all publishers, and is needed only at the limit.
+        if total < ROUTER_PUBLISHERS_MAX {
+            return true;
+        }
+        let own = self.followed.keys().filter(|key| key.partition.namespace() == namespace).count();
+        SharedUse { own, total }.allows(1, ROUTER_PUBLISHERS_MAX)
+    }
+}
+
+/// Encodes the fields that identify a worker. The namespace is a part of the tenant, so the replicated state keeps the
+/// workers of two namespaces apart without a new version of its commands.
 fn encode_key(key: &EngineKey) -> v1::Engine {
     let EngineKey { partition, worker } = key;
     v1::Engine {
         model: partition.model().to_owned(),
-        tenant: partition.tenant().to_owned(),
+        tenant: with_namespace(partition.namespace(), partition.tenant()),
         lora: partition.lora().unwrap_or_default().to_owned(),
         block_size: partition.block_size(),
         instance: worker.instance().to_owned(),
@@ -532,10 +553,11 @@ fn encode_key(key: &EngineKey) -> v1::Engine {
     }
 }
 
-/// Encodes a registration for the metadata of the cluster.
+/// Encodes a registration for the metadata of the cluster. The endpoint has the namespace too. The router of an earlier
+/// build cannot read it, and so does not follow a tenant's engine in the default namespace (INV-TENANT).
 fn encode_engine(registration: &Registration) -> v1::Engine {
     v1::Engine {
-        endpoint: registration.endpoint.to_string(),
+        endpoint: with_namespace(registration.partition.namespace(), &registration.endpoint.to_string()),
         replay_endpoint: registration.replay.as_ref().map(ToString::to_string).unwrap_or_default(),
         has_numeric_name: registration.has_numeric_name,
         expires: registration.expires,
@@ -545,18 +567,19 @@ fn encode_engine(registration: &Registration) -> v1::Engine {
 
 /// Decodes a registration from the metadata of the cluster. `None` if this build cannot read it.
 fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
-    let partition =
-        PartitionKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size).ok()?;
+    let (namespace, tenant) = split_namespace(&engine.tenant)?;
+    let (_, endpoint) = split_namespace(&engine.endpoint)?;
+    let partition = PartitionKey::new(&engine.model, tenant, Some(&engine.lora), engine.block_size).ok()?;
     let replay = match non_empty(&engine.replay_endpoint) {
         Some(address) => Some(PublisherAddress::parse(address).ok()?),
         None => None,
     };
     Some(Registration {
-        partition,
+        partition: partition.in_namespace(namespace),
         worker: WorkerKey::new(&engine.instance, engine.dp_rank).ok()?,
         has_numeric_name: engine.has_numeric_name,
         uses_dynamo_format: false,
-        endpoint: PublisherAddress::parse(&engine.endpoint).ok()?,
+        endpoint: PublisherAddress::parse(endpoint).ok()?,
         replay,
         expires: engine.expires,
     })
@@ -586,9 +609,11 @@ mod tests {
     #[test]
     fn registrations_round_trip() {
         let endpoint = PublisherAddress::parse("tcp://h:1").expect("an address");
-        for (lora, replay) in [(None, None), (Some("l"), Some(endpoint.clone()))] {
+        for (namespace, lora, replay) in [(0, None, None), (7, Some("l"), Some(endpoint.clone()))] {
             let registration = Registration {
-                partition: PartitionKey::new("m", "t", lora, 16).expect("a key"),
+                partition: PartitionKey::new("m", "t", lora, 16)
+                    .expect("a key")
+                    .in_namespace(NamespaceId(namespace)),
                 worker: WorkerKey::new("e", 3).expect("a key"),
                 has_numeric_name: true,
                 uses_dynamo_format: false,

@@ -10,24 +10,23 @@ use hearth_proto::router::{
     ReportMeasurementsResponse, ServedModel, SharingState,
 };
 use hearth_proto::{NamespaceId, NodeId, Tier};
-use hearth_router::catalog::{Catalog, PartitionKey, WorkerKey};
+use hearth_router::catalog::{Catalog, WorkerKey};
 use hearth_router::placement::{Origin, PrefillReport, TransferReport};
-use hearth_router::workers::{FamilyId, Fleet, ReportedLoad, SourceTier, WorkerReport};
+use hearth_router::workers::{FamilyId, ReportedLoad, SourceTier, WorkerReport};
 use metrics::counter;
 use parking_lot::Mutex;
 
 use super::engines::{AnnouncedPublisher, EngineTable, ModelEngines, ReportingEngine};
+use super::registration::engine_partition;
 use super::report_format::{RegistrationId, check_report, decode_layout, registration_id};
 use super::sharing::{self, RunningEngine};
 use super::sources::EventInboxes;
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
 use crate::node::OwnNode;
-use crate::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
+use crate::tenancy::Fleets;
+use crate::tenancy::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
 use crate::unix_ms;
-
-/// The label of all models of tenants in metrics. With their own names, one tenant could use up the values of the label.
-const TENANTS_LABEL: &str = "(tenants)";
 
 /// Owns the table of the engines that use Hearth, and passes their measurements to the fleet.
 pub(crate) struct EngineReports {
@@ -36,7 +35,7 @@ pub(crate) struct EngineReports {
     pub(super) inboxes: Arc<EventInboxes>,
     node: Arc<OwnNode>,
     catalog: Arc<Catalog>,
-    fleet: Arc<Mutex<Fleet>>,
+    fleets: Arc<Fleets>,
     metrics: Arc<RouterMetrics>,
 }
 
@@ -44,7 +43,7 @@ impl EngineReports {
     pub(crate) fn new(
         node: Arc<OwnNode>,
         catalog: Arc<Catalog>,
-        fleet: Arc<Mutex<Fleet>>,
+        fleets: Arc<Fleets>,
         metrics: Arc<RouterMetrics>,
     ) -> Self {
         Self {
@@ -52,7 +51,7 @@ impl EngineReports {
             inboxes: Arc::new(EventInboxes::new()),
             node,
             catalog,
-            fleet,
+            fleets,
             metrics,
         }
     }
@@ -72,15 +71,10 @@ impl EngineReports {
     ) -> Result<ReportEngineResponse, ApiError> {
         check_report(&report)?;
         let (batches, interval_ms) = match report.event_batches.take() {
-            Some(batches) => (batches, self.table.lock().event_pause_ms()),
+            Some(batches) => (batches, self.table.lock().event_pause_ms(namespace)),
             None => (EventBatches::default(), self.record_report(namespace, &report, sender_host)?),
         };
-        // The catalog has only the prompts of the default namespace, whatever name a tenant's process has (INV-TENANT).
-        let next_event_seq = if namespace == NamespaceId::DEFAULT {
-            self.inboxes.deliver(&report.process, batches).await
-        } else {
-            None
-        };
+        let next_event_seq = self.inboxes.deliver(namespace, &report.process, batches).await;
         Ok(ReportEngineResponse { interval_ms, other_traits: Vec::new(), next_event_seq })
     }
 
@@ -96,48 +90,46 @@ impl EngineReports {
         let recorded =
             self.table.lock().record(namespace, report, layout, sender_host, self.node.clock.now_ms())?;
 
-        let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
-        self.metrics.count_prompt_tokens(label, &recorded.new_tokens);
-        if namespace == NamespaceId::DEFAULT
-            && let Some(worker) = &recorded.engine.worker
-        {
-            self.pass_to_fleet(worker, report);
-            self.remove_from_fleet(worker, &recorded.dropped_models);
+        self.metrics.count_prompt_tokens(namespace, &report.models[0], &recorded.new_tokens);
+        if let Some(worker) = &recorded.engine.worker {
+            self.pass_to_fleet(namespace, worker, report);
+            self.remove_from_fleet(namespace, worker, &recorded.dropped_models);
         }
         Ok(recorded.interval_ms)
     }
 
     /// Passes the load and the prefills in a report to the fleet. An engine is a separate worker for each model name that
     /// it serves, so each of these workers receives them.
-    fn pass_to_fleet(&self, worker: &WorkerKey, report: &ReportEngineRequest) {
+    fn pass_to_fleet(&self, namespace: NamespaceId, worker: &WorkerKey, report: &ReportEngineRequest) {
         let measurements = WorkerReport {
             prefills: report.prefills.iter().map(prefill_report).collect(),
             load: report.load.as_ref().map(reported_load),
             ..WorkerReport::default()
         };
-        for family in report.models.iter().filter_map(|model| default_family(model)) {
-            self.fleet.lock().apply_report(family.worker(worker), &measurements, unix_ms());
+        for family in report.models.iter().filter_map(|model| engine_family(namespace, model)) {
+            self.fleets.of(namespace).lock().apply_report(family.worker(worker), &measurements, unix_ms());
         }
     }
 
-    /// Forgets the engines that have not reported for a long time. The fleet also forgets their learned speeds, unless
-    /// the router still follows their KV events.
+    /// Forgets the engines that have not reported for a long time, and those of deleted namespaces. The fleet also forgets
+    /// their learned speeds, unless the router still follows their KV events.
     pub(crate) fn expire_engines(&self) {
+        self.table.lock().retain_namespaces(|namespace| self.node.has_namespace(namespace));
         let expired = self.table.lock().expire(self.node.clock.now_ms());
-        for engine in &expired {
+        for (namespace, engine) in expired {
             if let Some(worker) = &engine.worker {
-                self.remove_from_fleet(worker, &engine.models);
+                self.remove_from_fleet(namespace, worker, &engine.models);
             }
         }
     }
 
     /// Removes the workers that an engine is under these served names, except those whose KV events the router follows.
-    fn remove_from_fleet(&self, worker: &WorkerKey, models: &[String]) {
+    fn remove_from_fleet(&self, namespace: NamespaceId, worker: &WorkerKey, models: &[String]) {
         for model in models {
-            let Some(family) = default_family(model) else { continue };
-            let is_followed = self.find_family(model, DEFAULT_TENANT, worker).is_some();
+            let Some(family) = engine_family(namespace, model) else { continue };
+            let is_followed = self.find_family(namespace, model, DEFAULT_TENANT, worker).is_some();
             if !is_followed {
-                self.fleet.lock().remove_worker(family.worker(worker).id);
+                self.fleets.of(namespace).lock().remove_worker(family.worker(worker).id);
             }
         }
     }
@@ -146,13 +138,15 @@ impl EngineReports {
     /// because only the router records the reports of engines.
     pub(crate) fn served_models(&self) -> Vec<ServedModel> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
-        let mut models = Vec::new();
-        for (id, namespace) in namespace_names(cluster) {
-            for (name, model) in self.models_of(cluster, id, &namespace) {
-                models.push(ServedModel { name, namespace: namespace.clone(), ..model });
-            }
-        }
-        models
+        namespace_names(cluster).into_keys().flat_map(|namespace| self.served_models_in(namespace)).collect()
+    }
+
+    /// Returns the served models of one namespace.
+    pub(crate) fn served_models_in(&self, namespace: NamespaceId) -> Vec<ServedModel> {
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
+        let Some(namespace_name) = cluster.namespace_name(namespace) else { return Vec::new() };
+        let models = self.models_of(cluster, namespace, &namespace_name).into_iter();
+        models.map(|(name, model)| ServedModel { name, namespace: namespace_name.clone(), ..model }).collect()
     }
 
     /// Returns the running engines of all namespaces. Only the router knows any.
@@ -243,40 +237,46 @@ impl EngineReports {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
         let now_ms = self.node.clock.now_ms();
         let mut layouts_in_use = BTreeSet::new();
-        for engine in self.table.lock().engines(NamespaceId::DEFAULT) {
-            if let Some(id) = engine.layout
-                && engine.is_running(now_ms)
-            {
-                layouts_in_use.insert(id);
+        for namespace in namespace_names(cluster).into_keys() {
+            for engine in self.table.lock().engines(namespace) {
+                if let Some(id) = engine.layout
+                    && engine.is_running(now_ms)
+                {
+                    layouts_in_use.insert((namespace, id));
+                }
             }
         }
 
         let mut problems = BTreeSet::new();
-        for id in &layouts_in_use {
-            let Some(record) = cluster.layout(NamespaceId::DEFAULT, id) else { continue };
+        for (namespace, id) in layouts_in_use {
+            let Some(record) = cluster.layout(namespace, &id) else { continue };
             let Some(layout) = decode_layout(&record) else { continue };
             if !layout.hashing_problem.is_empty() {
-                problems.insert(format!("model {}: {}", layout.models.join(", "), layout.hashing_problem));
+                let models = self.node.display_name(namespace, &layout.models.join(", "));
+                // A tenant chooses both texts, which must not control the terminal of an operator.
+                problems.insert(
+                    format!("model {models}: {}", layout.hashing_problem).replace(char::is_control, " "),
+                );
             }
         }
         problems.into_iter().collect()
     }
 
     /// Records that a request with a priority was placed on a worker, which is a finding if its engine ignores priorities.
-    pub(crate) fn record_priority(&self, model: &str, instance: &str, dp_rank: u32) {
+    pub(crate) fn record_priority(&self, namespace: NamespaceId, model: &str, instance: &str, dp_rank: u32) {
         if let Ok(worker) = WorkerKey::new(instance, dp_rank) {
-            self.table.lock().record_priority(model, &worker, self.node.clock.now_ms());
+            self.table.lock().record_priority(namespace, model, &worker, self.node.clock.now_ms());
         }
     }
 
-    /// Returns the remembered engines of the default namespace that serve a model, whether they run or not.
-    pub(crate) fn engines_serving(&self, model: &str) -> ModelEngines {
-        self.table.lock().engines_serving(model)
+    /// Returns the remembered engines of a namespace that serve a model, whether they run or not.
+    pub(crate) fn engines_serving(&self, namespace: NamespaceId, model: &str) -> ModelEngines {
+        self.table.lock().engines_serving(namespace, model)
     }
 
     /// Returns the milliseconds since the start of the engine with this name, if it reports them.
-    pub(crate) fn uptime_ms(&self, model: &str, worker: &WorkerKey) -> Option<u64> {
-        self.table.lock().find_by_name(model, worker)?.uptime_ms(self.node.clock.now_ms())
+    pub(crate) fn uptime_ms(&self, namespace: NamespaceId, model: &str, worker: &WorkerKey) -> Option<u64> {
+        self.table.lock().find_by_name(namespace, model, worker)?.uptime_ms(self.node.clock.now_ms())
     }
 
     /// Returns a number that changes whenever an engine announces a publisher of KV events, or ends.
@@ -294,13 +294,14 @@ impl EngineReports {
     /// not fail the call.
     pub(crate) fn record_measurements(
         &self,
+        namespace: NamespaceId,
         request: &ReportMeasurementsRequest,
     ) -> Result<ReportMeasurementsResponse, ApiError> {
         if request.prefills.len().max(request.transfers.len()) > ROUTER_MEASURES_MAX {
             return Err(ApiError::TooManyMeasurements);
         }
 
-        let engine = self.find_reporting_engine(request);
+        let engine = self.find_reporting_engine(namespace, request);
         let worker = if let Some(engine) = &engine {
             let Some(worker) = &engine.worker else {
                 // The router places no requests on an engine without a name.
@@ -313,10 +314,10 @@ impl EngineReports {
         };
 
         let model = model_with_salt(&request.model, &request.additional_salt);
-        let mut family = self.find_family(&model, tenant_or_default(&request.tenant), &worker);
+        let mut family = self.find_family(namespace, &model, tenant_or_default(&request.tenant), &worker);
         // An engine that uses Hearth is a worker even if its events are not followed.
         if family.is_none() && engine.is_some() {
-            family = default_family(&model);
+            family = engine_family(namespace, &model);
         }
         let family = family.ok_or(ApiError::UnknownWorker)?;
 
@@ -324,7 +325,8 @@ impl EngineReports {
         if engine.is_some_and(|engine| engine.reports_load) {
             report.load = None;
         }
-        let outcome = self.fleet.lock().apply_report(family.worker(&worker), &report, unix_ms());
+        let outcome =
+            self.fleets.of(namespace).lock().apply_report(family.worker(&worker), &report, unix_ms());
         count_loads(&request.transfers);
         Ok(ReportMeasurementsResponse {
             accepted: outcome.accepted,
@@ -335,27 +337,37 @@ impl EngineReports {
 
     /// Returns the engine that measurements belong to, if that engine uses Hearth: the one with their id, or else the one
     /// with their name.
-    fn find_reporting_engine(&self, request: &ReportMeasurementsRequest) -> Option<Arc<ReportingEngine>> {
+    fn find_reporting_engine(
+        &self,
+        namespace: NamespaceId,
+        request: &ReportMeasurementsRequest,
+    ) -> Option<Arc<ReportingEngine>> {
         if tenant_or_default(&request.tenant) != DEFAULT_TENANT {
             return None;
         }
         let now_ms = self.node.clock.now_ms();
         let table = self.table.lock();
-        if let Some(engine) = table.find_by_id(&request.engine_id, request.dp_rank, now_ms) {
+        if let Some(engine) = table.find_by_id(namespace, &request.engine_id, request.dp_rank, now_ms) {
             return Some(engine);
         }
         let worker = WorkerKey::new(&request.instance, request.dp_rank).ok()?;
-        table.find_by_name(&request.model, &worker)
+        table.find_by_name(namespace, &request.model, &worker)
     }
 
     /// Returns the family of a worker, which stands for its model and tenant, and records that the worker was active.
     /// Returns `None` if the router does not follow the worker's events.
-    fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
+    fn find_family(
+        &self,
+        namespace: NamespaceId,
+        model: &str,
+        tenant: &str,
+        worker: &WorkerKey,
+    ) -> Option<FamilyId> {
         let now_ms = self.node.clock.now_ms();
         let mut family = None;
         for partition in self.catalog.partitions() {
             let key = partition.key();
-            if key.model() != model || key.tenant() != tenant {
+            if key.namespace() != namespace || key.model() != model || key.tenant() != tenant {
                 continue;
             }
             // The call fails if the worker does not belong to this partition.
@@ -391,11 +403,10 @@ fn count_loads(transfers: &[router::TransferMeasure]) {
     }
 }
 
-/// Returns the id that the workers of a model share in the default tenant, or `None` if the model's name is invalid.
-fn default_family(model: &str) -> Option<FamilyId> {
-    // A family depends only on the model and the tenant, so any adapter and block size give the same one.
-    let key = PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok()?;
-    Some(FamilyId::of(&key))
+/// Returns the id that the reporting engines of a model share, or `None` if the model's name is invalid.
+fn engine_family(namespace: NamespaceId, model: &str) -> Option<FamilyId> {
+    // A family does not depend on the block size.
+    Some(FamilyId::of(&engine_partition(namespace, model, 1)?))
 }
 
 fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport {

@@ -20,12 +20,16 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 #[derive(Debug, Clone, Copy)]
 pub struct CallerNamespace(pub NamespaceId);
 
+/// The right to list the objects of all namespaces. The authorization of a call adds it to the extensions of the request.
+#[derive(Debug, Clone, Copy)]
+pub struct AllNamespaces;
+
 /// The address from which a caller has connected. The authorization of a call adds it to the extensions of the request.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerAddress(pub IpAddr);
 
-/// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
-/// namespace.
+/// Returns the namespace of a call: that of a tenant's certificate, the one that an operator or a node has named, or else the
+/// default namespace.
 pub fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
     match request.extensions().get() {
         Some(&CallerNamespace(namespace)) => namespace,

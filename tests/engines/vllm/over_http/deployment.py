@@ -1,4 +1,4 @@
-"""A small deployment as its users set it up: one node, and two vLLM servers whose KV events the router follows."""
+"""A small deployment as its users set it up: one node with TLS, and a tenant's two vLLM servers that the router follows."""
 
 import json
 import os
@@ -7,12 +7,11 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
-import httpx
 from conftest import print_engine_flags
 from served_model import write_model
 from server import Server
 
-from hearth_testkit import Node, start_node, until
+from hearth_testkit import Certificates, Node, start_node, until
 
 MODEL = "served"
 INSTANCES = ("first", "second")
@@ -33,14 +32,16 @@ COMMAND_SECONDS_MAX = 300
 class Deployment:
     """Owns the node and the servers. Only the first server has vLLM's routes for development, such as that for a reset."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, certificates: Certificates) -> None:
+        """The caller sets `HEARTH_TLS_DIR` to the folder of the tenant's engines."""
         self._folder = folder
         self._started_count = 0
         self._ended_tokens = Counter[str]()
         self.servers: dict[str, Server] = {}
         """The running servers, by their instance names."""
         write_model(folder / "model")
-        self.node = start_node(Path(os.environ["HEARTHD"]), folder / "node", host_capacity=NODE_CAPACITY, nvme_capacity="0")
+        options = {"host_capacity": NODE_CAPACITY, "nvme_capacity": "0", "certificates": certificates}
+        self.node = start_node(Path(os.environ["HEARTHD"]), folder / "node", **options)
 
     def start(self, *instances: str) -> None:
         """Starts servers, and waits until they are ready and the router receives their events."""
@@ -49,7 +50,7 @@ class Deployment:
         for instance in instances:
             self.servers[instance].wait()
         statuses = len(self.servers) * ["active"]
-        until(lambda: [worker["status"] for worker in httpx.get(f"http://{self.node.http}/workers").json()] == statuses)
+        until(lambda: [worker["status"] for worker in self.node.call("/workers")] == statuses)
 
     def end(self, instance: str) -> None:
         """Stops a server normally."""
@@ -78,9 +79,7 @@ class Deployment:
 
     def post(self, path: str, **body: Any) -> Any:
         """Sends a request that must succeed to the node, and returns the JSON of its response."""
-        answer = httpx.post(f"http://{self.node.http}/{path}", json=body, timeout=COMMAND_SECONDS_MAX)
-        assert answer.is_success, answer.text
-        return answer.json()
+        return self.node.call(f"/{path}", body)
 
     def _start_server(self, instance: str) -> Server:
         flags = print_engine_flags([self.node], "--instance", instance)

@@ -17,7 +17,7 @@ import pytest
 from deployment import INSTANCES, MODEL, SEGMENT_TOKENS, SOURCES, Deployment, run_hearth
 from sessions import Sessions, Turn
 
-from hearth_testkit import Node, free_port, start_node, until
+from hearth_testkit import Certificates, Node, free_port, start_node, until
 
 FIRST, SECOND = INSTANCES
 SEED = 65
@@ -48,7 +48,9 @@ def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]
     folder = tmp_path_factory.mktemp("deployed")
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("HEARTH_SOCKET_DIR", str(folder))
-        deployment = Deployment(folder)
+        certificates = Certificates(Path(os.environ["HEARTHD"]).with_name("hearth"), folder / "certificates")
+        environment.setenv("HEARTH_TLS_DIR", str(certificates.engine))
+        deployment = Deployment(folder, certificates)
         try:
             deployment.start(*INSTANCES)
             yield deployment
@@ -187,7 +189,8 @@ def test_verify_does_not_take_a_hit_in_the_engines_own_cache_for_a_load(deployme
 
 
 def test_verify_fails_for_a_cluster_that_the_engine_does_not_use(deployment: Deployment, tmp_path: Path):
-    other_node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", nvme_capacity="0")
+    certificates = deployment.node.certificates
+    other_node = start_node(Path(os.environ["HEARTHD"]), tmp_path / "node", nvme_capacity="0", certificates=certificates)
     try:
         output = run_hearth(other_node, "verify", deployment.servers[FIRST].url, status=FAILED)
     finally:
@@ -260,10 +263,12 @@ def test_explain_finds_a_stored_prompt_without_a_running_engine(deployment: Depl
 
 def test_purge_erases_only_with_the_served_name(deployment: Deployment, prompt_of_stopped_engines: Path):
     node, tokens = deployment.node, json.loads(prompt_of_stopped_engines.read_text())
-    assert f'the served names are ["{MODEL}"]' in run_hearth(node, "purge", "--model", "wrong", status=BAD_REQUEST)
+    operator = f"--tls-dir={node.certificates.operator}"
+    purge = ("purge", operator, "--namespace=team-a", "--model")
+    assert f'the served names are ["{MODEL}"]' in run_hearth(node, *purge, "wrong", status=BAD_REQUEST)
     assert node.stored_tokens(MODEL, tokens) == STORED_TEXT_TOKENS
 
-    run_hearth(node, "purge", "--model", MODEL, "--wait-for-zeros")
+    run_hearth(node, *purge, MODEL, "--wait-for-zeros")
     until(lambda: node.stored_tokens(MODEL, tokens) == 0)
-    (status,) = json.loads(run_hearth(node, "status", "-o", "json"))["nodes"]
+    (status,) = json.loads(run_hearth(node, "status", operator, "-o", "json"))["nodes"]
     assert status["store"]["host_blocks"] == 0

@@ -55,7 +55,7 @@ impl MissCauses {
     ) -> Option<Miss> {
         let segment = lookup.segment_of(stored, block);
         let key = *stored.keys.get(segment)?;
-        let store_eviction = self.store_eviction(key, block);
+        let store_eviction = self.store_eviction(lookup, key, block);
 
         // An engine may have evicted the first blocks of the segment without ever holding all of it. Only an eviction
         // of its last block shows that the whole segment existed.
@@ -72,7 +72,8 @@ impl MissCauses {
     /// by a worker or by this node. Without one, it is a loss of the router's state that may have hidden the block, or
     /// else that the block was never stored.
     fn explain_missing_block(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Miss {
-        let store_eviction = lookup.segment_key(block).and_then(|key| self.store_eviction(key, block));
+        let store_eviction =
+            lookup.segment_key(block).and_then(|key| self.store_eviction(lookup, key, block));
         let worker_eviction = self.worker_eviction(query, lookup, block);
         if let Some(eviction) = latest(worker_eviction.into_iter().chain(store_eviction)) {
             return eviction;
@@ -111,8 +112,8 @@ impl MissCauses {
 
     /// Returns why this node's store has dropped the block with this key, or `None` if the store has no record. `block`
     /// is the position in the chain that the result states.
-    fn store_eviction(&self, key: BlockKey, block: usize) -> Option<Miss> {
-        let record = self.node.eviction_records(&[key]).pop()?;
+    fn store_eviction(&self, lookup: &LookupResult<'_>, key: BlockKey, block: usize) -> Option<Miss> {
+        let record = self.node.eviction_records(lookup.key.namespace(), &[key]).pop()?;
         reasons::from_node(block, || self.node.name(), record)
     }
 

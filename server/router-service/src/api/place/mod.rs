@@ -4,6 +4,7 @@ mod candidates;
 
 use std::sync::Arc;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use hearth_proto::router::{
     self, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, Stage,
@@ -14,10 +15,9 @@ use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
 };
 use hearth_router::workers::{
-    FamilyId, Fleet, NewPrompt, PromptSamples, RoutingDecision, RoutingRequest, SessionTurn,
-    parse_request_id, session_id,
+    FamilyId, NewPrompt, PromptSamples, RoutingDecision, RoutingRequest, SessionTurn, parse_request_id,
+    session_id,
 };
-use parking_lot::Mutex;
 
 use self::candidates::{CandidateFilter, PlacementCandidates};
 use super::causes::MissCauses;
@@ -26,6 +26,7 @@ use super::lookup::PrefixLookup;
 use super::lookup_result::LookupResult;
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
+use crate::tenancy::Fleets;
 use crate::usage::RecentUsage;
 use crate::{non_empty, unix_ms};
 
@@ -40,7 +41,7 @@ pub(super) fn placed_worker(placed: &PlacePromptResponse) -> PlacedWorker {
 pub(crate) struct Placer {
     pub(crate) lookup: Arc<PrefixLookup>,
     pub(crate) causes: MissCauses,
-    pub(crate) fleet: Arc<Mutex<Fleet>>,
+    pub(crate) fleets: Arc<Fleets>,
     pub(crate) metrics: Arc<RouterMetrics>,
     pub(crate) usage: Arc<RecentUsage>,
 }
@@ -48,12 +49,16 @@ pub(crate) struct Placer {
 impl Placer {
     /// Answers `PlacePrompt`: looks up the prompt, and selects the worker with the lowest expected cost. Unless the
     /// request is a dry run, also reserves that worker, and records the request in the metrics and the usage tables.
-    pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
+    pub(crate) fn place(
+        &self,
+        namespace: NamespaceId,
+        request: &PlacePromptRequest,
+    ) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics.time_place();
-        let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+        let chain_query = ChainQuery::parse(namespace, request.chain.as_ref())?;
         self.lookup.with_result(&chain_query, |lookup| {
             let (routing_request, candidates) = self.prepare(request, &chain_query, &lookup)?;
-            let mut response = self.select_worker(request, &routing_request, &candidates)?;
+            let mut response = self.select_worker(namespace, request, &routing_request, &candidates)?;
             if let Some(session) = routing_request.session {
                 let prompt = sample_prompt(&chain_query, routing_request.prompt_tokens);
                 let placed_at_ms = unix_ms();
@@ -67,7 +72,10 @@ impl Placer {
                 if !request.dry_run {
                     let worker = WorkerKey::new(&response.instance, response.dp_rank)?;
                     let worker = FamilyId::of(lookup.key).worker(&worker).id;
-                    self.fleet.lock().record_turn(session, SessionTurn { worker, prompt, placed_at_ms });
+                    self.fleets
+                        .of(namespace)
+                        .lock()
+                        .record_turn(session, SessionTurn { worker, prompt, placed_at_ms });
                 }
             }
 
@@ -77,7 +85,12 @@ impl Placer {
             }
             if request.has_priority && !request.dry_run {
                 let model = chain_query.store_query().model;
-                self.lookup.store.reports.record_priority(model, &response.instance, response.dp_rank);
+                self.lookup.store.reports.record_priority(
+                    namespace,
+                    model,
+                    &response.instance,
+                    response.dp_rank,
+                );
             }
             self.usage.record_placement(request, lookup.key, &response);
             Ok(response)
@@ -103,7 +116,8 @@ impl Placer {
         };
         let (routing_request, candidates) = self.prepare(&request, chain_query, lookup)?;
 
-        let mut fleet = self.fleet.lock();
+        let fleet = self.fleets.of(chain_query.namespace);
+        let mut fleet = fleet.lock();
         let placement = fleet.place(&routing_request, &candidates.workers, unix_ms())?.placement;
         if let Some(session) = routing_request.session
             && routing_request.previous_worker != Some(placement.worker)
@@ -138,7 +152,8 @@ impl Placer {
         if let Some(session) = &mut routing_request.session {
             let prompt =
                 NewPrompt { tokens: chain_query.tokens(), prompt_tokens: routing_request.prompt_tokens };
-            let conversation = self.fleet.lock().find_conversation(*session, &prompt, previous);
+            let fleet = self.fleets.of(chain_query.namespace);
+            let conversation = fleet.lock().find_conversation(*session, &prompt, previous);
             (*session, previous) = (conversation.id, conversation.previous);
         }
         routing_request.previous_worker = previous.as_ref().map(|turn| turn.worker);
@@ -182,7 +197,8 @@ impl Placer {
         }
 
         let turn_age_ms = unix_ms().saturating_sub(turn.placed_at_ms);
-        let uptime_ms = self.lookup.store.reports.uptime_ms(lookup.key.model(), worker);
+        let uptime_ms =
+            self.lookup.store.reports.uptime_ms(chain_query.namespace, lookup.key.model(), worker);
         if uptime_ms.is_some_and(|uptime_ms| uptime_ms < turn_age_ms) {
             return false;
         }
@@ -201,18 +217,19 @@ impl Placer {
     /// `miss`.
     fn select_worker(
         &self,
+        namespace: NamespaceId,
         request: &PlacePromptRequest,
         routing_request: &RoutingRequest,
         candidates: &PlacementCandidates,
     ) -> Result<PlacePromptResponse, ApiError> {
         let now_ms = unix_ms();
+        let fleet = self.fleets.of(namespace);
         if !request.explain {
-            let decision = self.fleet.lock().place(routing_request, &candidates.workers, now_ms)?;
+            let decision = fleet.lock().place(routing_request, &candidates.workers, now_ms)?;
             return Ok(candidates.response(routing_request, decision));
         }
 
-        let (decision, explanation) =
-            self.fleet.lock().explain(routing_request, &candidates.workers, now_ms)?;
+        let (decision, explanation) = fleet.lock().explain(routing_request, &candidates.workers, now_ms)?;
         let mut response = candidates.response(routing_request, decision);
         response.candidates = candidates.evaluations(explanation);
         Ok(response)
@@ -222,14 +239,16 @@ impl Placer {
     /// counts as load of its worker.
     pub(crate) fn complete(
         &self,
+        namespace: NamespaceId,
         request: &ReportCompletionRequest,
     ) -> Result<ReportCompletionResponse, ApiError> {
         let id = parse_request_id(&request.request_id)
             .ok_or_else(|| ApiError::RequestId(request.request_id.clone()))?;
+        let fleet = self.fleets.of(namespace);
         let outcome = match Stage::try_from(request.stage) {
-            Ok(Stage::Complete) => self.fleet.lock().complete(id, unix_ms()),
-            Ok(Stage::PrefillDone) => self.fleet.lock().prefill_done(id, unix_ms()),
-            Ok(Stage::PrefillExpected) => self.fleet.lock().prefill_expected(id, unix_ms()),
+            Ok(Stage::Complete) => fleet.lock().complete(id, unix_ms()),
+            Ok(Stage::PrefillDone) => fleet.lock().prefill_done(id, unix_ms()),
+            Ok(Stage::PrefillExpected) => fleet.lock().prefill_expected(id, unix_ms()),
             Err(_) => return Err(ApiError::UnknownKind("`stage`")),
         };
         Ok(ReportCompletionResponse { changed: outcome == ChangeOutcome::Changed })

@@ -9,24 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearth_proto::NamespaceId;
 use hearth_proto::router::EventBatches;
 use hearth_router::events::{EventStream, StreamAction};
 use hearth_service_common::zmtp::PUBLISHER_IDLE_MS;
-use hearth_service_common::{BudgetPermit, MemoryBudget};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::EventSink;
+use crate::tenancy::{NamespaceBudget, NamespacePermit};
 
 /// Limit of the batches of all engines that are not applied yet. An engine sends refused ones again.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
-/// The queues to the tasks that apply forwarded events, by the name of the engine's process.
+/// The queues to the tasks that apply forwarded events, by the namespace and the name of the engine's process.
 pub(in crate::ingest) struct EventInboxes {
-    senders: Mutex<HashMap<String, mpsc::Sender<Delivery>>>,
-    memory: MemoryBudget,
+    senders: Mutex<HashMap<(NamespaceId, String), mpsc::Sender<Delivery>>>,
+    memory: NamespaceBudget,
 }
 
 /// The batches of one request. A periodic report is a delivery without batches.
@@ -34,29 +35,31 @@ struct Delivery {
     batches: EventBatches,
     /// Receives the number of the next batch that the router needs.
     next_seq: oneshot::Sender<u64>,
-    _memory: BudgetPermit,
+    _memory: NamespacePermit,
 }
 
 impl EventInboxes {
     pub(in crate::ingest) fn new() -> Self {
-        Self { senders: Mutex::default(), memory: MemoryBudget::new(QUEUED_BYTES_MAX) }
+        Self { senders: Mutex::default(), memory: NamespaceBudget::new(QUEUED_BYTES_MAX) }
     }
 
     /// Opens the inbox of a process, and returns the task that passes its batches to `sink`. When `stop` is cancelled,
     /// the task closes the inbox and removes the engine's blocks.
     pub(in crate::ingest) fn open(
         self: &Arc<Self>,
+        namespace: NamespaceId,
         process: String,
         mut sink: EventSink,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
         // An adapter has one request with batches in flight.
         let (sender, receiver) = mpsc::channel(1);
-        self.senders.lock().insert(process.clone(), sender);
+        let key = (namespace, process);
+        self.senders.lock().insert(key.clone(), sender);
         let inboxes = Arc::clone(self);
         async move {
             stop.run_until_cancelled(apply_deliveries(receiver, &mut sink)).await;
-            inboxes.remove_closed(&process);
+            inboxes.remove_closed(&key);
             sink.close();
         }
     }
@@ -65,21 +68,26 @@ impl EventInboxes {
     /// `None` if the router does not follow the process, or has no memory for the batches.
     ///
     /// *Cancel safety*: either all batches are delivered or none.
-    pub(in crate::ingest) async fn deliver(&self, process: &str, batches: EventBatches) -> Option<u64> {
-        let sender = self.senders.lock().get(process)?.clone();
+    pub(in crate::ingest) async fn deliver(
+        &self,
+        namespace: NamespaceId,
+        process: &str,
+        batches: EventBatches,
+    ) -> Option<u64> {
+        let sender = self.senders.lock().get(&(namespace, process.to_owned()))?.clone();
         let payload_bytes: usize =
             batches.payloads.iter().map(|batch| size_of::<Bytes>() + batch.len()).sum();
-        let memory = self.memory.try_acquire(payload_bytes.max(1))?;
+        let memory = self.memory.try_acquire(namespace, payload_bytes)?;
         let (next_seq, response) = oneshot::channel();
         sender.send(Delivery { batches, next_seq, _memory: memory }).await.ok()?;
         response.await.ok()
     }
 
     /// Removes the inbox of a process, unless a newer task has replaced it.
-    fn remove_closed(&self, process: &str) {
+    fn remove_closed(&self, key: &(NamespaceId, String)) {
         let mut senders = self.senders.lock();
-        if senders.get(process).is_some_and(mpsc::Sender::is_closed) {
-            senders.remove(process);
+        if senders.get(key).is_some_and(mpsc::Sender::is_closed) {
+            senders.remove(key);
         }
     }
 }

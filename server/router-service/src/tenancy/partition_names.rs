@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use hearth_proto::NamespaceId;
 use hearth_router::catalog::PartitionKey;
 
 /// Tenant of requests that name none.
@@ -9,6 +10,26 @@ pub(crate) const DEFAULT_TENANT: &str = "default";
 /// Separator between a model and a salt, which keeps its blocks apart from those of other
 /// deployments of the model.
 const SALT_SEPARATOR: char = '\u{1f}';
+
+/// The character before and after the id of a namespace at the start of a stored text.
+pub(crate) const NAMESPACE_MARK: char = '\u{1f}';
+
+/// Returns a text of a registration with its namespace in front. A text of the default namespace stays as it is.
+pub(crate) fn with_namespace(namespace: NamespaceId, text: &str) -> String {
+    if namespace == NamespaceId::DEFAULT {
+        return text.to_owned();
+    }
+    format!("{NAMESPACE_MARK}{}{NAMESPACE_MARK}{text}", namespace.0)
+}
+
+/// Splits a result of [`with_namespace`] into the namespace and the text; `None` if the namespace is malformed.
+pub(crate) fn split_namespace(stored: &str) -> Option<(NamespaceId, &str)> {
+    let Some(marked) = stored.strip_prefix(NAMESPACE_MARK) else {
+        return Some((NamespaceId::DEFAULT, stored));
+    };
+    let (id, text) = marked.split_once(NAMESPACE_MARK)?;
+    Some((NamespaceId(id.parse().ok()?), text))
+}
 
 /// Returns the tenant, or the default one if it is empty.
 pub(crate) fn tenant_or_default(tenant: &str) -> &str {

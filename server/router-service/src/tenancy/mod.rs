@@ -1,0 +1,8 @@
+//! The parts of the router that keep namespaces from affecting each other (INV-TENANT).
+
+mod budget;
+mod fleets;
+pub(crate) mod partition_names;
+
+pub(crate) use self::budget::{NamespaceBudget, NamespacePermit};
+pub(crate) use self::fleets::Fleets;
