@@ -11,13 +11,21 @@ use crate::{MACHINE_LOCK, seed};
 /// Number of consecutive histories that may be inconclusive, because a busy machine has delayed their heartbeats.
 const HISTORIES_MAX: u64 = 5;
 
+/// Returns the options of a run that keeps its history, so that a failed check can be examined.
+fn options_of(seed: u64, faults: &[Fault], checks: &[Check]) -> RunOptions {
+    RunOptions {
+        history_folder: Some(env!("CARGO_TARGET_TMPDIR").into()),
+        ..RunOptions::new(seed, faults, checks)
+    }
+}
+
 /// Runs the faults that this machine supports, and asserts that every check is conclusive and passes.
 async fn assert_passes(faults: &[Fault], checks: &[Check]) -> RunOutcome {
     let _machine = MACHINE_LOCK.lock().await;
     let faults = supported_faults(faults);
     for seed in seed()..seed() + HISTORIES_MAX {
         let hint = format!("HEARTH_CHAOS_SEED={seed} repeats the schedule");
-        let options = RunOptions::new(seed, &faults, checks);
+        let options = options_of(seed, &faults, checks);
         let outcome = run(&options).await.unwrap_or_else(|error| panic!("{hint}: {error:#}"));
         assert_eq!(outcome.violations(), Vec::<String>::new(), "{hint}: {outcome:#?}");
         if let Some(report) = outcome.reports.get(&Check::Linearizability)
@@ -117,7 +125,7 @@ async fn all_checks_at_once_find_no_violation() {
     let _machine = MACHINE_LOCK.lock().await;
     let faults = [Fault::KillLeader, Fault::Purged];
     let checks = Check::value_variants();
-    let outcome = run(&RunOptions::new(seed(), &faults, checks)).await.expect("the cluster recovers");
+    let outcome = run(&options_of(seed(), &faults, checks)).await.expect("the cluster recovers");
     assert_eq!(outcome.violations(), Vec::<String>::new(), "{outcome:#?}");
     assert_eq!(outcome.reports.len(), checks.len());
 }
