@@ -68,11 +68,11 @@ groups:
           summary: "Blocks have too few replicas."
           runbook_url: docs/operations/troubleshooting.md#hearthblocksunderreplicated
       - alert: HearthCertificateExpiring
-        expr: hearth_finding{code=~"certificate_expiring|certificate_refused"} == 1
+        expr: max by (job, code) (hearth_finding{code=~"certificate_expiring|certificate_refused|authority_expiring"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires within 14 days, or is refused."
+          summary: "A certificate in use expires within 14 days, or is refused ({{ $labels.code }}). hearth doctor names its owner."
           runbook_url: docs/operations/troubleshooting.md#hearthcertificateexpiring
 
   - name: hearth-blocks

@@ -58,3 +58,4 @@ mod telemetry;
 
 pub use node::process::main;
 pub use node::{MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory};
+pub use telemetry::usage::{NamespaceTotals, UsageTotals};

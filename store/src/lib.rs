@@ -69,7 +69,7 @@ mod writer;
 
 pub use arena::{Lease, NumaNode, SlotMut};
 pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutError, ReserveError};
-pub use index::{EvictionReason, EvictionRecord, LocalTier};
+pub use index::{EvictionReason, EvictionRecord, LocalTier, NamespaceStats};
 pub use nvme::device::DiskDriver;
 pub use nvme::drive::DriveFault;
 pub use nvme::format::codec::Compression;

@@ -140,9 +140,13 @@ class Cluster:
     def metadata(self, node: Node) -> dict[str, Any]:
         """Returns what an upgrade must not change, as `node` knows it."""
         members = self.operator.cli(node.addr_flag, "nodes")["nodes"]
+        namespaces = self.operator.cli(node.addr_flag, "namespace", "list")["namespaces"]
+        for namespace in namespaces:
+            # The usage is no metadata: it changes with every put.
+            namespace.pop("usage", None)
         return {
             "members": [(member["node_id"], member["name"]) for member in members],
-            "namespaces": self.operator.cli(node.addr_flag, "namespace", "list")["namespaces"],
+            "namespaces": namespaces,
             "pins": [pin for user in self.users for pin in user.cli(node.addr_flag, "pins")["pins"]],
         }
 

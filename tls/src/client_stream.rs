@@ -12,6 +12,7 @@ use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 use tokio_rustls::client::TlsStream;
 
 use crate::refusal::NODE_CERTIFICATE;
@@ -23,6 +24,8 @@ use crate::{CertificateRefusal, CertificateRole, Tls, node_name};
 pub struct ClientStream {
     stream: TlsStream<TcpStream>,
     node: NodeCertificate,
+    /// Tasks that end with the connection.
+    pub(crate) tasks: JoinSet<()>,
 }
 
 /// The certificate of a node to which this process is connected.
@@ -36,7 +39,7 @@ pub struct NodeCertificate {
 
 impl ClientStream {
     pub(crate) fn new(stream: TlsStream<TcpStream>, node: NodeCertificate) -> Self {
-        Self { stream, node }
+        Self { stream, node, tasks: JoinSet::new() }
     }
 
     /// Waits for the first bytes of the node, and leaves them for the next read.

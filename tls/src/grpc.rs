@@ -1,13 +1,22 @@
 //! gRPC connections to nodes.
 
 use std::io;
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
 
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::timeout;
 use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint, Error};
 
-use crate::{ClientStream, Tls};
+use crate::{CERTIFICATE_WARNING, CertificateRole, ClientStream, Tls};
+
+/// Interval at which a client shows a certificate that expires soon to its nodes again.
+const EXPIRY_REMINDER_INTERVAL: Duration = Duration::from_secs(300);
+/// Longest time for a handshake that only shows the certificate.
+const EXTRA_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// If set, creates all gRPC connections of the process, those of nodes and those of clients.
 #[cfg(feature = "sim")]
@@ -64,10 +73,39 @@ fn connector(
 async fn connect_with_tls(tls: Tls, uri: Uri) -> io::Result<TokioIo<ClientStream>> {
     let authority = uri.authority().map(ToString::to_string).unwrap_or_default();
     let stream = TcpStream::connect(authority).await?;
+    let node = stream.peer_addr()?;
+    let changes = tls.changes();
+    let mut stream = handshake(&tls, stream).await?;
+    // A node reports the expiry of its certificate itself.
+    if tls.role() != CertificateRole::Node {
+        stream.tasks.spawn(show_current_certificate(tls, node, changes));
+    }
+    Ok(TokioIo::new(stream))
+}
+
+async fn handshake(tls: &Tls, stream: TcpStream) -> io::Result<ClientStream> {
     stream.set_nodelay(true)?;
     let mut stream = tls.connect(stream).await?;
     // The node's first bytes are its HTTP/2 settings, or the alert that refuses the certificate. They are awaited here,
     // because the gRPC channel would report the alert only as a closed connection.
     stream.readable().await?;
-    Ok(TokioIo::new(stream))
+    Ok(stream)
+}
+
+/// Shows the certificate of this process to a connected node in an extra handshake, whenever it has changed. Never returns.
+///
+/// An open connection keeps the certificate of its handshake, so the node would otherwise announce the expiry of a
+/// certificate that was renewed long ago. A certificate that expires soon is shown regularly, because another process on
+/// this host may have shown a renewed copy, which ends the announcement.
+async fn show_current_certificate(tls: Tls, node: SocketAddr, mut changes: watch::Receiver<()>) {
+    let mut is_due = false;
+    loop {
+        is_due |= timeout(EXPIRY_REMINDER_INTERVAL, changes.changed()).await.is_ok();
+        is_due |= tls.expires_at() < SystemTime::now() + CERTIFICATE_WARNING;
+        if is_due {
+            let show = async { handshake(&tls, TcpStream::connect(node).await?).await };
+            let is_shown = matches!(timeout(EXTRA_HANDSHAKE_TIMEOUT, show).await, Ok(Ok(_)));
+            is_due = !is_shown;
+        }
+    }
 }

@@ -8,6 +8,7 @@
 //! - [`Tls`] holds the certificates of the process and performs handshakes. It follows changes of their files.
 //! - [`CertificateRole`] is what the owner of a certificate may do.
 //! - [`PeerCertificate`] is the certificate of a connected peer, which may expire while the connection is in use.
+//! - [`CallerCertificate`] is a certificate that a caller has shown recently, whose expiry a node announces.
 //! - [`ClientStream`] is a connection to a node, whose certificate may expire too.
 //! - [`CertificateRefusal`] explains why a connection was refused or closed.
 //! - [`TlsError`] names the file that cannot be used, and what is wrong with it.
@@ -21,6 +22,7 @@
 //! # }
 //! ```
 
+mod callers;
 mod client_stream;
 mod grpc;
 mod peer;
@@ -29,19 +31,22 @@ mod role;
 
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use parking_lot::{Mutex, RwLock};
 
+pub use callers::{CallerCertificate, CertificateOwner, CertificateUse};
+use callers::{CallerTable, RecordingVerifier};
 pub use client_stream::{ClientStream, NodeCertificate};
 #[cfg(feature = "sim")]
 pub use grpc::SIMULATED_CONNECT;
 pub use grpc::{connect_grpc, connect_grpc_lazy, grpc_endpoint};
 pub use peer::PeerCertificate;
-use peer::expiry_of;
+use peer::{authority_expiry, expiry_of};
 pub use refusal::CertificateRefusal;
 use refusal::{CLIENT_CERTIFICATE, NODE_CERTIFICATE, RefusalWarnings, explain};
 pub use role::{CertificateRole, RoleError, TENANT_URI_PREFIX};
@@ -52,6 +57,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -62,6 +68,9 @@ pub const NODE_DNS_NAME: &str = "hearth";
 
 /// Environment variable with the folder of the certificates, for nodes and clients.
 pub const TLS_DIR_VARIABLE: &str = "HEARTH_TLS_DIR";
+
+/// Remaining validity below which a certificate is reported. It is the time that an operator has to replace it.
+pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 
 const AUTHORITY_FILE: &str = "ca.crt";
 const CERTIFICATE_FILE: &str = "tls.crt";
@@ -90,6 +99,7 @@ struct SharedTls {
     /// Signals new certificates.
     changes: watch::Sender<()>,
     warnings: RefusalWarnings,
+    callers: Arc<Mutex<CallerTable>>,
 }
 
 /// The files as they were read last.
@@ -112,12 +122,14 @@ struct TlsIdentity {
     role: CertificateRole,
     /// The certificate of this process, followed by those of intermediate authorities.
     own_chain: Vec<CertificateDer<'static>>,
+    authority_expires_at: SystemTime,
     client: TlsConnector,
+    /// The certificate and the key for the server side of handshakes.
+    server_key: Arc<SingleCertAndKey>,
     /// Requires a client certificate.
-    server: TlsAcceptor,
-    /// The acceptor that also admits clients without a certificate.
-    anonymous_server: TlsAcceptor,
     client_verifier: Arc<dyn ClientCertVerifier>,
+    /// The verifier that also admits clients without a certificate.
+    anonymous_verifier: Arc<dyn ClientCertVerifier>,
     node_verifier: Arc<WebPkiServerVerifier>,
 }
 
@@ -127,6 +139,8 @@ struct ParsedFiles {
     certificate_path: PathBuf,
     key_path: PathBuf,
     roots: Arc<RootCertStore>,
+    /// The certificates from which `roots` was built.
+    authorities: Vec<CertificateDer<'static>>,
     /// At least one certificate.
     own_chain: Vec<CertificateDer<'static>>,
     own_key: PrivateKeyDer<'static>,
@@ -169,6 +183,7 @@ impl Tls {
             files: Mutex::new(CheckedFiles { files, checked_at: Instant::now(), unreadable_count: 0 }),
             changes: watch::Sender::new(()),
             warnings: RefusalWarnings::default(),
+            callers: Arc::default(),
         })))
     }
 
@@ -244,6 +259,12 @@ impl Tls {
         expiry_of(&self.current().own_chain[0])
     }
 
+    /// Returns when the authority that has signed the certificate of this process expires, or an intermediate authority
+    /// if that is earlier.
+    pub fn authority_expires_at(&self) -> SystemTime {
+        self.current().authority_expires_at
+    }
+
     /// Returns why nodes would refuse the certificate of this process, with its path and the fix; `None` if it is
     /// valid.
     pub fn problem(&self) -> Option<String> {
@@ -291,13 +312,14 @@ impl Tls {
     }
 
     /// Returns the node's end of a TLS connection, whose bytes the caller carries over any stream. Its handshake succeeds
-    /// only with a client that has a valid certificate of this cluster.
+    /// only with a client that has a valid certificate of this cluster. `client` is the address of that client, if it
+    /// has one.
     ///
     /// # Errors
     /// The TLS library refuses its configuration.
-    pub fn server_connection(&self) -> io::Result<Connection> {
+    pub fn server_connection(&self, client: Option<SocketAddr>) -> io::Result<Connection> {
         self.refresh();
-        let config = Arc::clone(self.current().server.config());
+        let config = self.server_config(&self.current().client_verifier, client)?;
         let connection = ServerConnection::new(config).map_err(io::Error::other)?;
         Ok(connection.into())
     }
@@ -311,9 +333,33 @@ impl Tls {
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn accept_optional(&self, stream: TcpStream) -> io::Result<ServerStream> {
         self.refresh();
-        let acceptor = self.current().anonymous_server.clone();
         let peer = stream.peer_addr().ok();
+        let acceptor = TlsAcceptor::from(self.server_config(&self.current().anonymous_verifier, peer)?);
         acceptor.accept(stream).await.map_err(|error| self.report(CLIENT_CERTIFICATE, peer, error))
+    }
+
+    /// Returns the server side of one handshake, which checks the client at the address `client` with `verifier`, and
+    /// records its certificate.
+    fn server_config(
+        &self,
+        verifier: &Arc<dyn ClientCertVerifier>,
+        client: Option<SocketAddr>,
+    ) -> io::Result<Arc<ServerConfig>> {
+        let verifier = RecordingVerifier {
+            inner: Arc::clone(verifier),
+            table: Arc::clone(&self.0.callers),
+            host: client.map(|address| address.ip()),
+        };
+        let mut config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(Arc::new(verifier))
+            .with_cert_resolver(self.current().server_key.clone());
+        config.alpn_protocols = vec![HTTP2_PROTOCOL.to_vec(), HTTP1_PROTOCOL.to_vec()];
+        // A resumed session skips the verification of certificates, which may have expired since.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Arc::new(config))
     }
 }
 
@@ -351,21 +397,22 @@ impl TlsIdentity {
             WebPkiClientVerifier::builder_with_provider(Arc::clone(&parsed.roots), provider());
         let client_verifier =
             verifier_builder.clone().build().map_err(|error| invalid(&parsed.authority_path, &error))?;
-        let server = parsed.acceptor(Arc::clone(&client_verifier))?;
-
         let anonymous_verifier = verifier_builder
             .allow_unauthenticated()
             .build()
             .map_err(|error| invalid(&parsed.authority_path, &error))?;
-        let anonymous_server = parsed.acceptor(anonymous_verifier)?;
+        let server_key =
+            CertifiedKey::from_der(parsed.own_chain.clone(), parsed.own_key.clone_key(), &provider())
+                .map_err(|error| parsed.explain_unusable_pair(&error))?;
 
         Ok(Self {
             role,
+            authority_expires_at: authority_expiry(&parsed.own_chain, &parsed.authorities),
             own_chain: parsed.own_chain,
             client,
-            server,
-            anonymous_server,
+            server_key: Arc::new(server_key.into()),
             client_verifier,
+            anonymous_verifier,
             node_verifier,
         })
     }
@@ -384,8 +431,9 @@ impl ParsedFiles {
     fn parse(dir: &Path, files: &CertificateFiles) -> Result<Self, TlsError> {
         let authority_path = dir.join(AUTHORITY_FILE);
         let mut roots = RootCertStore::empty();
-        for root in parse_certificates(&authority_path, &files.authority)? {
-            roots.add(root).map_err(|error| malformed(&authority_path, &error))?;
+        let authorities = parse_certificates(&authority_path, &files.authority)?;
+        for root in &authorities {
+            roots.add(root.clone()).map_err(|error| malformed(&authority_path, &error))?;
         }
 
         let certificate_path = dir.join(CERTIFICATE_FILE);
@@ -395,7 +443,15 @@ impl ParsedFiles {
         let own_key =
             PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| unusable_key(&key_path, &error))?;
 
-        Ok(Self { authority_path, certificate_path, key_path, roots: Arc::new(roots), own_chain, own_key })
+        Ok(Self {
+            authority_path,
+            certificate_path,
+            key_path,
+            roots: Arc::new(roots),
+            authorities,
+            own_chain,
+            own_key,
+        })
     }
 
     /// Returns the client side of handshakes, which checks nodes with `node_verifier`.
@@ -410,21 +466,6 @@ impl ParsedFiles {
         config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![HTTP2_PROTOCOL.to_vec()];
         Ok(TlsConnector::from(Arc::new(config)))
-    }
-
-    /// Returns the server side of handshakes, which checks clients with `client_verifier`.
-    fn acceptor(&self, client_verifier: Arc<dyn ClientCertVerifier>) -> Result<TlsAcceptor, TlsError> {
-        let mut config = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(&self.certificate_path, &error))?
-            .with_client_cert_verifier(client_verifier)
-            .with_single_cert(self.own_chain.clone(), self.own_key.clone_key())
-            .map_err(|error| invalid(&self.certificate_path, &error))?;
-        config.alpn_protocols = vec![HTTP2_PROTOCOL.to_vec(), HTTP1_PROTOCOL.to_vec()];
-        // A resumed session skips the verification of certificates, which may have expired since.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        Ok(TlsAcceptor::from(Arc::new(config)))
     }
 
     /// Names the file that is at fault when `rustls` refuses the certificate of this process together with its key.

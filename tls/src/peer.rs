@@ -1,6 +1,6 @@
 //! The certificate that the peer of a connection has shown.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
 use rustls::CommonState;
@@ -50,6 +50,14 @@ impl PeerCertificate {
         self.role.as_ref().map_err(Clone::clone)
     }
 
+    pub(crate) fn end_entity(&self) -> &CertificateDer<'static> {
+        &self.chain[0]
+    }
+
+    pub(crate) fn host(&self) -> Option<IpAddr> {
+        self.address.map(|address| address.ip())
+    }
+
     /// Identifies the peer for a log, by the URIs, the subject and the serial number of its certificate.
     pub fn identity(&self) -> String {
         let Ok((_, certificate)) = X509Certificate::from_der(&self.chain[0]) else {
@@ -82,6 +90,25 @@ impl Tls {
         let refusal = CertificateRefusal { subject: CLIENT_CERTIFICATE, problem };
         self.0.warnings.warn(refusal, peer.address);
         refusal
+    }
+}
+
+/// Returns when the first of the authorities above the certificate `chain[0]` expires: the intermediate ones in `chain`,
+/// and its issuer among `roots`. The latest of the `roots` counts if several of them, or none, have the issuer's name.
+pub(crate) fn authority_expiry(chain: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> SystemTime {
+    let issuers = roots.iter().filter(|root| chain.iter().any(|certificate| is_issuer(root, certificate)));
+    let root_expiry = issuers.map(expiry_of).max().or_else(|| roots.iter().map(expiry_of).max());
+    let intermediates = chain.iter().skip(1).map(expiry_of);
+    intermediates.chain(root_expiry).min().expect("ca.crt has at least one certificate")
+}
+
+/// Whether `certificate` names `authority` as its issuer.
+fn is_issuer(authority: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
+    match (X509Certificate::from_der(authority), X509Certificate::from_der(certificate)) {
+        (Ok((_, authority)), Ok((_, certificate))) => {
+            authority.subject().as_raw() == certificate.issuer().as_raw()
+        }
+        _ => false,
     }
 }
 

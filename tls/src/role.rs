@@ -18,7 +18,7 @@ const READER_URI: &str = "hearth://reader";
 const URI_SCHEME: &str = "hearth:";
 
 /// The role of a certificate's owner.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CertificateRole {
     /// A node of the cluster (`hearth://node`).
     Node,
@@ -98,13 +98,19 @@ impl CertificateRole {
         }
     }
 
+    /// Returns the namespace that the certificate names, which may be the default one. Its owner may read only the usage
+    /// and the findings of that namespace.
+    pub fn namespace(&self) -> Option<&str> {
+        match self {
+            Self::Tenant(name) | Self::TenantRouter(name) => Some(name),
+            Self::Node | Self::Operator | Self::Router | Self::Reader => None,
+        }
+    }
+
     /// Returns the name of the namespace to which the owner is confined. `None` for the other roles, and for the default
     /// namespace.
     pub fn tenant(&self) -> Option<&str> {
-        match self {
-            Self::Tenant(name) | Self::TenantRouter(name) if name != NamespaceId::DEFAULT_NAME => Some(name),
-            _ => None,
-        }
+        self.namespace().filter(|name| *name != NamespaceId::DEFAULT_NAME)
     }
 
     /// Returns the URI that names the role in a certificate.

@@ -9,7 +9,7 @@ use super::LayoutArgs;
 pub(crate) enum NamespaceCommand {
     /// Creates a namespace, or changes the given settings of an existing one.
     Put(NamespacePutArgs),
-    /// Lists the namespaces with their quotas and pinned bytes.
+    /// Lists the namespaces with their settings, and their bytes, hits, writes and evictions on all nodes.
     #[command(after_help = "Example:\n  hearth namespace list -o json | jq '.namespaces[].name'")]
     List,
     /// Deletes a namespace without pins, and erases its blocks in memory and on all drives.

@@ -5,9 +5,11 @@ use std::time::Duration;
 use anyhow::Context;
 use hearth_client::{Chain, ChangeResult, Client, Freshness, PrefetchResult, PrefetchTarget};
 use hearth_proto::{BlockKey, NodeId, Priority, Retention, Tier, hex, v1};
+use hearth_server::{NamespaceTotals, findings};
 use serde_json::json;
 
 use super::cluster::purge;
+use super::cluster::usage::{ClusterUsage, usage_table};
 use super::now_ms;
 use crate::args::{
     DemoteArgs, NamespaceCommand, NamespacePutArgs, OutputFormat, PinArgs, PinId, PolicyCommand,
@@ -99,19 +101,29 @@ async fn delete_namespace(
     purge::follow(client, format, v1::Purge::is_for_deleted_namespaces, wait).await
 }
 
+/// Lists the settings of the namespaces, and their usage on all nodes.
 async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let namespaces = client.admin().namespaces().await?;
+    let ClusterUsage { totals, missing_nodes } = ClusterUsage::read(client, &namespaces).await?;
     if format == OutputFormat::Json {
-        let entries: Vec<_> = namespaces.iter().filter_map(namespace_json).collect();
-        output::print_json(&json!({ "namespaces": entries }))?;
+        let entries: Vec<_> =
+            namespaces.iter().filter_map(|namespace| namespace_json(namespace, &totals)).collect();
+        output::print_json(&json!({ "namespaces": entries, "missing_nodes": missing_nodes }))?;
     } else {
         let header = ["ID", "NAME", "QUOTA", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS", "MAX AGE"];
         output::print_table(&header, namespaces.iter().filter_map(namespace_cells));
+        if totals.iter().any(NamespaceTotals::is_used) {
+            let (header, rows) = usage_table(client, totals.iter().filter(|total| total.is_used()));
+            output::print_table(header, rows);
+        }
+        if let Some(names) = findings::list(missing_nodes) {
+            eprintln!("hearth: warning: the usage on these nodes is unknown: {names}; see `hearth status`");
+        }
     }
     Ok(ExitStatus::Done)
 }
 
-fn namespace_json(namespace: &v1::NamespaceUse) -> Option<serde_json::Value> {
+fn namespace_json(namespace: &v1::NamespaceUse, totals: &[NamespaceTotals]) -> Option<serde_json::Value> {
     let spec = namespace.spec.as_ref()?;
     Some(json!({
         "namespace_id": spec.namespace_id,
@@ -123,6 +135,7 @@ fn namespace_json(namespace: &v1::NamespaceUse) -> Option<serde_json::Value> {
         "default_duration_ms": spec.default_duration_ms,
         "replicas": spec.replicas,
         "max_age_ms": spec.max_age_ms,
+        "usage": totals.iter().find(|total| total.name == spec.name).map(|total| total.usage),
     }))
 }
 

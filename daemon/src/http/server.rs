@@ -257,6 +257,7 @@ impl HttpServer {
 
         let serve = Arc::clone(self).serve_stream(stream, peer, slot, app, stop);
         let Some(certificate) = certificate else { return serve.await };
+        let _in_use = tls.keep_in_use(&certificate);
         tokio::select! {
             () = serve => {}
             _ = tls.until_rejected(&certificate) => {}

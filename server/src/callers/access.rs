@@ -16,7 +16,7 @@ use hearth_tls::CertificateRole;
 pub(crate) enum CallGroup {
     /// Health, metrics and version.
     Public,
-    /// The list of nodes, which every client needs.
+    /// The list of nodes, which every client needs, their status and the namespaces. A tenant receives only its own part.
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
@@ -38,7 +38,7 @@ use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router,
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
 pub(crate) const CALLS: [(&str, CallGroup); 96] = [
-    ("/hearth.v1.Admin/ReadStatus", Status),
+    ("/hearth.v1.Admin/ReadStatus", Nodes),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
     ("/hearth.v1.Claims/ReleaseClaim", Blocks),
@@ -61,7 +61,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/hearth.v1.Operate/DeleteNamespace", Operation),
     ("/hearth.v1.Operate/DrainNode", Operation),
     ("/hearth.v1.Operate/FinalizeVersion", Operation),
-    ("/hearth.v1.Operate/ListNamespaces", Status),
+    ("/hearth.v1.Operate/ListNamespaces", Nodes),
     ("/hearth.v1.Operate/ListPurges", Status),
     ("/hearth.v1.Operate/PutNamespace", Operation),
     ("/hearth.v1.Operate/PutPolicy", Operation),
@@ -188,6 +188,18 @@ fn named_namespace(request: &Request) -> Option<Cow<'_, str>> {
     Some(String::from_utf8_lossy(header.as_bytes()))
 }
 
+/// Names the roles that a refused caller can use for a group of calls, the least privileged first.
+fn roles_for(group: CallGroup) -> String {
+    let roles = [CertificateRole::Reader, CertificateRole::Router, CertificateRole::Operator];
+    let allowed: Vec<&str> =
+        roles.iter().filter(|role| has_access(Some(role), group)).map(CertificateRole::name).collect();
+    match group {
+        Membership => "node".into(),
+        Blocks => "namespace/NAME".into(),
+        _ => allowed.join(" or "),
+    }
+}
+
 /// Decides about calls. Clones share the cluster, which is known once the node belongs to one.
 #[derive(Clone, Default)]
 pub(crate) struct AccessControl {
@@ -251,11 +263,11 @@ impl AccessControl {
             return Err(AccessError::not_allowed(format!("there is no call {path:?}")));
         };
         if !has_access(Some(&role), group) && !self.has_access_until_finalized(&role, group) {
-            let name = role.name();
-            let needed_role =
-                if matches!(group, Router | Salts) { "the role router" } else { "another role" };
+            let name =
+                if matches!(role, CertificateRole::TenantRouter(_)) { "router/NAME" } else { role.name() };
+            let needed_role = roles_for(group);
             return Err(AccessError::not_allowed(format!(
-                "a certificate with the role {name} has no access to {path}; use one with {needed_role}"
+                "a certificate with the role {name} has no access to {path}; use one with the role {needed_role}"
             )));
         }
 

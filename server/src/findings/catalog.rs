@@ -72,11 +72,13 @@ pub(crate) const KINDS: &[FindingKind] = &[
     WRITES_AMPLIFIED,
     PUTS_REFUSED,
     PUT_CONFLICTS,
+    TENANT_DISPLACES,
     REPLICAS_MISSING,
     SLOW_NODES,
     RDMA_UNUSED,
     CERTIFICATE_REFUSED,
     CERTIFICATE_EXPIRING,
+    AUTHORITY_EXPIRING,
     ENGINE_EVENTS_DISCONNECTED,
     ENGINE_HASHES_UNKNOWN,
     ROUTER_MEMORY_FULL,
@@ -318,6 +320,16 @@ pub(super) const PUT_CONFLICTS: FindingKind = FindingKind {
           different sizes",
 };
 
+pub(super) const TENANT_DISPLACES: FindingKind = FindingKind {
+    code: "tenant_displaces",
+    check: "capacity",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A tenant displaces the blocks of others",
+    fix: "compare the tenants with `hearth namespace list`. Limit this one with `hearth namespace put NAME --quota \
+          SIZE`, or add capacity if it needs the space",
+};
+
 pub(super) const REPLICAS_MISSING: FindingKind = FindingKind {
     code: "replicas_missing",
     check: "replicas",
@@ -348,13 +360,16 @@ pub(super) const RDMA_UNUSED: FindingKind = FindingKind {
     fix: "remove the cause and restart the node. If it is meant to use TCP, set --rdma-listen off",
 };
 
+const RENEW_CERTIFICATE: &str = "run `hearth certs renew ROLE FOLDER` or your own issuer, and replace the changed files in \
+    `--tls-dir` on each host that uses the certificate; no restart is needed";
+
 pub(super) const CERTIFICATE_REFUSED: FindingKind = FindingKind {
     code: "certificate_refused",
     check: "certificates",
     is_error: true,
     scope: FindingScope::Node,
-    title: "Other nodes refuse a certificate",
-    fix: "replace `tls.crt` and `tls.key` in `--tls-dir`; no restart is needed",
+    title: "A certificate is refused",
+    fix: RENEW_CERTIFICATE,
 };
 
 pub(super) const CERTIFICATE_EXPIRING: FindingKind = FindingKind {
@@ -363,7 +378,16 @@ pub(super) const CERTIFICATE_EXPIRING: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "A certificate expires soon",
-    fix: "run `hearth certs renew` or your own issuer, and replace the changed files in `--tls-dir`; no restart is needed",
+    fix: RENEW_CERTIFICATE,
+};
+
+pub(super) const AUTHORITY_EXPIRING: FindingKind = FindingKind {
+    code: "authority_expiring",
+    check: "certificates",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The certificate authority needs replacing",
+    fix: "add a new authority to `ca.crt` on all hosts (`hearth certs trust`), then renew all certificates with it",
 };
 
 pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {

@@ -6,7 +6,9 @@
 //! | module | content |
 //! |---|---|
 //! | `catalog` | every kind of finding, with its level and its fix |
+//! | `certificates` | the expiry of the certificates of the node, its authority and its callers |
 //! | `discards` | the stored blocks that the node has lost at a start |
+//! | `displacement` | the namespace whose puts evict the blocks of others |
 //! | `engines` | pure functions from the reports of engines to findings |
 //! | `observer` | reads the facts from the parts of a running node |
 //! | `rules` | pure functions from these facts to findings |
@@ -14,7 +16,9 @@
 //! | `wear` | drive writes per day, from the history of the written bytes |
 
 mod catalog;
+mod certificates;
 mod discards;
+mod displacement;
 mod engines;
 mod observer;
 mod rdma;
@@ -30,14 +34,14 @@ use serde_json::{Value, json};
 #[cfg(test)]
 pub(crate) use self::catalog::KINDS;
 pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
+pub(crate) use self::certificates::CertificateFacts;
+pub use self::certificates::format_expiry;
 pub(crate) use self::discards::Discards;
 pub(crate) use self::observer::{NodeObserver, StartFacts, describe_metrics};
 pub(crate) use self::rdma::RdmaUse;
 pub use self::summary::{StatusAnswer, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 
-/// Remaining validity below which a certificate is reported. It is the time that an operator has to replace it.
-pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 /// Number of items that a message names. A large cluster can have hundreds with the same problem.
 const LISTED_MAX: usize = 8;
 
@@ -55,6 +59,11 @@ pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
     Some(format!("{} and {} more", listed.join(", "), unlisted.len()))
 }
 
+/// Whether the status that a tenant has received shows that the node serves.
+pub fn is_ready(status: &v1::ReadStatusResponse) -> bool {
+    !status.findings.iter().any(|finding| finding.code == NOT_READY.code)
+}
+
 /// Returns a finding as the console and `hearth status -o json` show it.
 pub fn to_json(finding: &v1::Finding) -> Value {
     json!({
@@ -66,8 +75,8 @@ pub fn to_json(finding: &v1::Finding) -> Value {
     })
 }
 
-/// Formats the remaining validity of a certificate in hours, or from two days on in days.
-pub fn format_validity(remaining: Duration) -> String {
+/// Formats the time until or since the expiry of a certificate in hours, or from two days on in days.
+fn format_validity(remaining: Duration) -> String {
     let hours = remaining.as_secs() / 3_600;
     if hours < 48 { format!("{hours} h") } else { format!("{} days", hours / 24) }
 }

@@ -9,18 +9,20 @@ use hearth_cluster::Cluster;
 use hearth_proto::{NodeId, v1};
 use hearth_router_service::Routing;
 use hearth_store::{Store, StoreStats};
-use hearth_tls::Tls;
 use metrics::{describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use super::catalog::{FindingScope, KINDS};
+use super::catalog::{FindingScope, KINDS, NOT_READY};
+use super::certificates::CertificateFacts;
 use super::discards::Discards;
+use super::displacement::DisplacementHistory;
 use super::engines;
 use super::rdma::RdmaUse;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
 use crate::pool::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, refused_puts};
+use crate::telemetry::usage::{NodeUsage, namespace_names};
 
 /// Time for which an event stays a finding. The facts of these findings call it "the last minute".
 const EVENT_WINDOW: Duration = Duration::from_secs(60);
@@ -35,6 +37,7 @@ const COLD_LOSS_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// The source of a node's findings.
 pub(crate) struct NodeObserver {
+    pub(crate) usage: NodeUsage,
     cluster: Cluster,
     store: Store,
     replication: Arc<ReplicationCounters>,
@@ -58,6 +61,7 @@ struct RecentSamples {
     /// Totals since the start of the node, oldest first.
     totals: VecDeque<EventCounts>,
     writes: WriteHistory,
+    displacements: DisplacementHistory,
     corrupt_blocks: RareEvents,
     lost_blocks: RareEvents,
     disconnected_engines: Vec<String>,
@@ -102,6 +106,7 @@ impl NodeObserver {
             ..RecentSamples::default()
         };
         Self {
+            usage: NodeUsage::new(store.clone(), cluster.clone()),
             cluster,
             store,
             replication,
@@ -120,6 +125,7 @@ impl NodeObserver {
         loop {
             let disconnected_engines = self.routing.disconnected_engines().await;
             self.record_sample(disconnected_engines);
+            self.record_displacements();
             let facts = Arc::clone(&self.start_facts);
             let read =
                 tokio::task::spawn_blocking(move || (facts.rdma_use.problems(), facts.discards.facts()));
@@ -137,10 +143,29 @@ impl NodeObserver {
     pub(crate) fn findings(&self) -> Vec<v1::Finding> {
         let node = self.node_facts();
         let mut findings = node.findings();
+        if let Some(tls) = self.cluster.tls() {
+            findings.extend(CertificateFacts::read(tls).findings(SystemTime::now()));
+        }
         if node.holds_directory {
             findings.extend(self.cluster_facts(node.groups).findings());
             findings.extend(engines::findings(&self.routing.running_engines()));
         }
+        findings
+    }
+
+    /// Returns the findings that the tenant with this name may see: whether the node serves, and the problems of its own
+    /// certificates and engines (INV-TENANT).
+    pub(crate) fn tenant_findings(&self, namespace: &str) -> Vec<v1::Finding> {
+        let mut findings = Vec::new();
+        if self.cluster.failure().is_some() || self.cluster.not_ready_reason().is_some() {
+            findings.push(NOT_READY.with("a certificate with the role reader or operator shows the cause"));
+        }
+        if let Some(tls) = self.cluster.tls() {
+            findings.extend(CertificateFacts::read_for_tenant(tls, namespace).findings(SystemTime::now()));
+        }
+        let mut running_engines = self.routing.running_engines();
+        running_engines.retain(|engine| engine.namespace == namespace);
+        findings.extend(engines::findings(&running_engines));
         findings
     }
 
@@ -185,6 +210,23 @@ impl NodeObserver {
         samples.corrupt_blocks.update(stats.corrupt_blocks);
         samples.lost_blocks.update(stats.lost_blocks);
         samples.disconnected_engines = disconnected_engines;
+    }
+
+    fn record_displacements(&self) {
+        let uptime = self.started_at.elapsed();
+        if self.samples.lock().displacements.is_due(uptime) {
+            let usage = self.usage.read();
+            self.samples.lock().displacements.record(uptime, &usage);
+        }
+    }
+
+    /// Names the namespace that has displaced others on this node within the last hour, if there is one.
+    fn displacement(&self) -> Option<String> {
+        let usage = self.usage.read();
+        let worst = self.samples.lock().displacements.worst(&usage)?;
+        let name = namespace_names(&self.cluster).remove(&worst.namespace_id)?;
+        let percent = 100.0 * worst.lost_share;
+        Some(format!("namespace {name} has evicted {percent:.0}% of the others' blocks in the last hour"))
     }
 
     fn write_sample(&self, stats: &StoreStats) -> WriteSample {
@@ -237,11 +279,10 @@ impl NodeObserver {
             lost_cold_blocks: if self.pool.is_cold() { lost_blocks } else { 0 },
             last_minute: events_between(minute_ago, self.totals(&stats)),
             wear: self.wear(&stats),
+            displacement: self.displacement(),
             under_replicated_blocks: self.replication.under_replicated_blocks.value(),
             slow_nodes: slow_nodes.collect(),
             rdma_problems,
-            certificate_problem: cluster.tls().and_then(Tls::problem),
-            certificate_validity: cluster.tls().map(remaining_validity),
             disconnected_engines,
             unknown_hashes: self.routing.models_with_unknown_hashes(),
             unretained_prompt: self.routing.unretained_prompt(),
@@ -293,8 +334,4 @@ fn events_between(earlier: EventCounts, later: EventCounts) -> EventCounts {
         copy_failures: later.copy_failures.saturating_sub(earlier.copy_failures),
         router_evictions: later.router_evictions.saturating_sub(earlier.router_evictions),
     }
-}
-
-fn remaining_validity(tls: &Tls) -> Duration {
-    tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default()
 }

@@ -8,8 +8,8 @@ use hearth_proto::v1::{self, NodeState};
 use hearth_service_common::peers::is_serving;
 
 use super::catalog::{self, FindingKind};
+use super::list;
 use super::wear::DriveWear;
-use super::{CERTIFICATE_WARNING, format_validity, list};
 
 /// Share of the new blocks that may miss the disk. A burst of puts often drops a few writes.
 const DROPPED_WRITES_SHARE_MAX: f64 = 0.1;
@@ -52,15 +52,13 @@ pub(super) struct NodeFacts {
     pub(super) lost_cold_blocks: u64,
     pub(super) last_minute: EventCounts,
     pub(super) wear: DriveWear,
+    /// The namespace that has recently taken the space of others, with the amount.
+    pub(super) displacement: Option<String>,
     pub(super) under_replicated_blocks: u64,
     /// Names of the nodes that clients of this node have reported as slow.
     pub(super) slow_nodes: Vec<String>,
     /// Why RDMA devices are unused, each with its fix.
     pub(super) rdma_problems: Vec<String>,
-    /// Why other nodes refuse the certificate.
-    pub(super) certificate_problem: Option<String>,
-    /// Remaining validity of the certificate; `None` without TLS.
-    pub(super) certificate_validity: Option<Duration>,
     /// Each engine whose KV events do not arrive, with its address and the cause.
     pub(super) disconnected_engines: Vec<String>,
     /// Each model whose keys the router cannot compute, with the cause.
@@ -123,11 +121,10 @@ impl NodeFacts {
             (catalog::DRIVE_WEAR, self.excessive_wear()),
             (catalog::PUTS_REFUSED, count(refused_puts, "refused blocks in the last minute")),
             (catalog::PUT_CONFLICTS, count(put_conflicts, "refused blocks in the last minute")),
+            (catalog::TENANT_DISPLACES, self.displacement.clone()),
             (catalog::REPLICAS_MISSING, self.missing_replicas()),
             (catalog::SLOW_NODES, list(self.slow_nodes.clone())),
             (catalog::RDMA_UNUSED, list(self.rdma_problems.clone())),
-            (catalog::CERTIFICATE_REFUSED, self.certificate_problem.clone()),
-            (catalog::CERTIFICATE_EXPIRING, self.expiring_certificate()),
             (catalog::ENGINE_EVENTS_DISCONNECTED, list(self.disconnected_engines.clone())),
             (catalog::ENGINE_HASHES_UNKNOWN, list(self.unknown_hashes.clone())),
             (catalog::ROUTER_MEMORY_FULL, count(router_evictions, "forgotten blocks in the last minute")),
@@ -192,17 +189,6 @@ impl NodeFacts {
     fn missing_replicas(&self) -> Option<String> {
         let blocks = count(self.under_replicated_blocks, "blocks to copy")?;
         Some(format!("{blocks}, {} failed copies in the last minute", self.last_minute.copy_failures))
-    }
-
-    /// Returns the remaining validity of the certificate, as the facts of a finding, if it is less than
-    /// [`CERTIFICATE_WARNING`].
-    fn expiring_certificate(&self) -> Option<String> {
-        let validity = self.certificate_validity?;
-        // A refused certificate has a finding of its own.
-        if validity >= CERTIFICATE_WARNING || self.certificate_problem.is_some() {
-            return None;
-        }
-        Some(format!("it expires in {}", format_validity(validity)))
     }
 }
 
@@ -310,7 +296,7 @@ pub(super) fn describe_node(node: &v1::Node) -> String {
 }
 
 /// Turns each kind whose facts are present into a finding. `None` as facts means that the problem does not exist.
-fn collect(kinds: impl IntoIterator<Item = (FindingKind, Option<String>)>) -> Vec<v1::Finding> {
+pub(super) fn collect(kinds: impl IntoIterator<Item = (FindingKind, Option<String>)>) -> Vec<v1::Finding> {
     let mut findings = Vec::new();
     for (kind, facts) in kinds {
         if let Some(facts) = facts {
@@ -358,7 +344,6 @@ mod tests {
             groups: groups(),
             last_minute: EventCounts { puts: 100, dropped_writes: 10, ..EventCounts::default() },
             wear: DriveWear { drive_writes: 3.0, span: Duration::from_secs(12 * 3_600) },
-            certificate_validity: Some(CERTIFICATE_WARNING),
             ..NodeFacts::default()
         }
     }
@@ -423,14 +408,9 @@ mod tests {
             (|facts| facts.wear.drive_writes = 3.5, "drive_wear", "7.0 drive writes per day"),
             (|facts| facts.last_minute.refused_puts = 5, "puts_refused", "5 refused"),
             (|facts| facts.last_minute.put_conflicts = 6, "put_conflicts", "6 refused"),
+            (|facts| facts.displacement = Some("acme".into()), "tenant_displaces", "acme"),
             (|facts| facts.under_replicated_blocks = 7, "replicas_missing", "7 blocks"),
             (|facts| facts.slow_nodes = vec!["n3".into()], "slow_nodes", "n3"),
-            (|facts| facts.certificate_problem = Some("expired".into()), "certificate_refused", "expired"),
-            (
-                |facts| facts.certificate_validity = Some(CERTIFICATE_WARNING / 2),
-                "certificate_expiring",
-                "7 days",
-            ),
             (|facts| facts.disconnected_engines = vec!["e0".into()], "engine_events_disconnected", "e0"),
             (|facts| facts.unknown_hashes = vec!["model m".into()], "engine_hashes_unknown", "model m"),
             (|facts| facts.last_minute.router_evictions = 8, "router_memory_full", "8 forgotten"),

@@ -1,22 +1,53 @@
-//! The Admin service: the status of this node, for operators.
+//! The Admin service: the status of this node.
 
 use hearth_proto::v1;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_store::StoreStats;
 use tonic::{Request, Response, Status};
 
+use super::auth::tenant_of;
 use super::directory::DirectoryService;
 
 impl Admin for DirectoryService {
     async fn read_status(
         &self,
-        _: Request<v1::ReadStatusRequest>,
+        request: Request<v1::ReadStatusRequest>,
     ) -> Result<Response<v1::ReadStatusResponse>, Status> {
-        let stats = self.store.stats();
-        Ok(Response::new(v1::ReadStatusResponse {
+        let status = match tenant_of(&request) {
+            Some(namespace) => self.tenant_status(namespace),
+            None => self.full_status(),
+        };
+        Ok(Response::new(status))
+    }
+}
+
+impl DirectoryService {
+    /// Returns the part of the status that every caller may read.
+    fn identity(&self) -> v1::ReadStatusResponse {
+        v1::ReadStatusResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
+            node_id: self.member.node_id.0,
             node: self.cluster.node(self.member.node_id),
             version: env!("CARGO_PKG_VERSION").into(),
+            ..Default::default()
+        }
+    }
+
+    /// Returns the status for the tenant with this name, which reveals nothing about other namespaces (INV-TENANT).
+    fn tenant_status(&self, namespace: &str) -> v1::ReadStatusResponse {
+        let own_id = self.cluster.find_namespace(namespace).map(|id| id.0);
+        let usage = self.observer.usage.read();
+        let own_usage = usage.iter().filter(|usage| Some(usage.namespace_id) == own_id);
+        v1::ReadStatusResponse {
+            namespaces: own_usage.map(|usage| v1::NamespaceUsage { displaced_bytes: 0, ..*usage }).collect(),
+            findings: self.observer.tenant_findings(namespace),
+            ..self.identity()
+        }
+    }
+
+    fn full_status(&self) -> v1::ReadStatusResponse {
+        let stats = self.store.stats();
+        v1::ReadStatusResponse {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.usage.status()),
             hit_rates: self.pool.hit_rates.curve(),
@@ -24,14 +55,13 @@ impl Admin for DirectoryService {
             purge_progress: Some(self.purger.progress()),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
             findings: self.observer.findings(),
-            node_id: self.member.node_id.0,
             is_router: self.cluster.is_router(),
             store: Some(self.store_status(&stats)),
-        }))
+            namespaces: self.observer.usage.read().to_vec(),
+            ..self.identity()
+        }
     }
-}
 
-impl DirectoryService {
     fn store_status(&self, stats: &StoreStats) -> v1::StoreStatus {
         v1::StoreStatus {
             host_capacity_bytes: stats.host_capacity_bytes,

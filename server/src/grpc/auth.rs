@@ -40,3 +40,10 @@ pub(crate) async fn authorize(
     }
     next.run(request).await
 }
+
+/// Returns the name of the namespace in the caller's certificate, which may be the default namespace. `None` for the other
+/// roles, without TLS, and for a call from within this process.
+pub(super) fn tenant_of<T>(request: &tonic::Request<T>) -> Option<&str> {
+    let certificate = request.extensions().get::<HttpPeer>()?.certificate.as_ref()?;
+    certificate.role().ok()?.namespace()
+}

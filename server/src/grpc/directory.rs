@@ -96,7 +96,7 @@ impl Directory for DirectoryService {
             let is_miss_offline = answer.is_miss_offline || answer.is_unanswered();
             let counted = runs.iter().filter(|run| run.counts_in_hit_rate).flat_map(|run| run.blocks.clone());
             let counted = counted.map(|position| (keys[position], &blocks[position]));
-            self.outcome(namespace, counted, is_miss_offline).record(&self.cluster, started_at);
+            self.outcome(namespace, counted, is_miss_offline).record(started_at);
         }
 
         let nodes = self.named_nodes(&blocks, &overflow);

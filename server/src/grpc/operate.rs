@@ -9,6 +9,7 @@ use hearth_service_common::grpc::request::{deadline_of, namespace_of, refresh_de
 use hearth_service_common::grpc::status::{self, malformed, refused};
 use tonic::{Request, Response, Status};
 
+use super::auth::tenant_of;
 use crate::pool::drain::{BlockTotals, HandoffCheck, ProgressTracker};
 
 /// Changes are committed by the control group. Lists come from this node's copy of its state.
@@ -176,7 +177,11 @@ impl Operate for OperateService {
         // The state is refreshed first, because a caller may change a listed namespace and write it back, which would
         // undo a change that this node has not applied yet.
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
-        Ok(Response::new(v1::ListNamespacesResponse { namespaces: self.cluster.namespaces() }))
+        let mut namespaces = self.cluster.namespaces();
+        if let Some(own_name) = tenant_of(&request) {
+            namespaces.retain(|namespace| namespace.spec.as_ref().is_some_and(|spec| spec.name == own_name));
+        }
+        Ok(Response::new(v1::ListNamespacesResponse { namespaces }))
     }
 
     async fn put_policy(

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::findings::NodeObserver;
 use crate::pool::{Pool, ReplicationCounters};
-use crate::telemetry::metrics::NodeMetrics;
+use crate::telemetry::metrics::{NodeMetrics, lookups, namespaces};
 
 /// Time between two checks for faults, and thus the precision of their timestamps.
 const FAULT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -122,6 +122,14 @@ impl NodeHealth {
             parts.metrics.refresh();
             parts.observer.refresh_metrics();
         }
+    }
+
+    /// Sets the series that name namespaces. Does nothing before [`Self::set_open`].
+    pub(crate) fn export_namespaces(&self) {
+        let Some(parts) = self.parts.get() else { return };
+        namespaces::export_usage(&parts.cluster, &parts.observer.usage.read());
+        namespaces::export_pins(&parts.cluster);
+        lookups::export(&parts.cluster);
     }
 }
 

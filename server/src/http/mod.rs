@@ -20,6 +20,7 @@ use hearth_daemon::telemetry::{LogLevel, without_names};
 use hearth_router_service::Routing;
 use hearth_service_common::grpc::request::CallerNamespace;
 use hearth_service_common::metrics::latency::render_histograms;
+use hearth_tls::Tls;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -28,6 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use self::console::{ClusterView, Console};
 pub(crate) use self::health::NodeHealth;
 use crate::callers::{AccessControl, log_commands};
+use crate::telemetry::metrics::{certificates, render_transient};
 
 /// Shortest time between two renderings of the metrics. Each takes milliseconds, and `/metrics` needs no certificate.
 const METRICS_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,6 +40,7 @@ pub(crate) struct HttpState {
     pub(crate) health: Arc<NodeHealth>,
     pub(crate) prometheus: PrometheusHandle,
     pub(crate) metrics: RenderedMetrics,
+    pub(crate) tls: Option<Tls>,
     pub(crate) console: Console,
     pub(crate) routing: Routing,
     pub(crate) access: AccessControl,
@@ -58,7 +61,13 @@ impl HttpState {
 
         self.health.refresh_metrics();
         self.routing.refresh_metrics();
-        let complete = self.prometheus.render() + &render_histograms();
+        let transient = render_transient(|| {
+            self.health.export_namespaces();
+            if let Some(tls) = &self.tls {
+                certificates::export(tls);
+            }
+        });
+        let complete = self.prometheus.render() + &transient + &render_histograms();
         let text = MetricsText {
             without_names: without_names(&complete).into(),
             complete: complete.into(),

@@ -1,11 +1,12 @@
 //! The parts of a node that run before its store and its cluster are open: HTTP, the router, and the tasks that follow the
 //! files with settings and certificates.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use hearth_daemon::http::OwnHosts;
-use hearth_daemon::telemetry::{GAUGE_IDLE_TIMEOUT, metrics_builder};
+use hearth_daemon::telemetry::metrics_builder;
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use hearth_router_service::Routing;
 use hearth_tls::Tls;
@@ -18,16 +19,11 @@ use super::threads::ThreadPool;
 use super::{NodeError, listener_failed};
 use crate::callers::AccessControl;
 use crate::config::{Config, SettingsFile};
-use crate::findings::CERTIFICATE_WARNING;
+use crate::findings::CertificateFacts;
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 /// How often the log mentions a certificate that is refused or expires soon. Such a problem can last for days.
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
-
-const _: () = assert!(
-    FILE_CHECK_INTERVAL.as_millis() < GAUGE_IDLE_TIMEOUT.as_millis(),
-    "each check sets the gauge of the certificate, which must not expire in between"
-);
 
 /// The state that HTTP shares with the services that start later.
 pub(super) struct Frontend {
@@ -73,6 +69,7 @@ impl Frontend {
             health: Arc::default(),
             prometheus: metrics_builder().install_recorder()?,
             metrics: RenderedMetrics::default(),
+            tls: tls.clone(),
             console: Console::default(),
             routing: Routing::new(config.router_memory_bytes, threads.router.handle().clone(), stop.clone()),
             access: AccessControl::default(),
@@ -167,27 +164,23 @@ async fn follow_settings(
     Ok(())
 }
 
-/// Reloads the certificates when their files change, and reports a certificate that is refused or expires soon. Runs
-/// until `stop` is cancelled.
+/// Reloads the certificates when their files change, and logs the findings about certificates. Runs until
+/// `stop` is cancelled.
 async fn follow_certificates(tls: Tls, stop: CancellationToken) -> Result<(), NodeError> {
-    let mut reported_at: Option<Instant> = None;
+    let mut reported_at: HashMap<String, Instant> = HashMap::new();
     loop {
-        let expires_at = tls.expires_at().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        metrics::gauge!("hearth_certificate_expires_seconds").set(expires_at.as_secs_f64());
-
-        let is_report_due = reported_at.is_none_or(|at| at.elapsed() >= CERTIFICATE_REPORT_INTERVAL);
-        if is_report_due {
-            let validity = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-            if let Some(problem) = tls.problem() {
-                tracing::error!("other nodes and clients refuse this node: {problem}");
-                reported_at = Some(Instant::now());
-            } else if validity < CERTIFICATE_WARNING {
-                let days = validity.as_secs() / 86_400;
-                tracing::warn!(
-                    "the certificate of this node expires in {days} days; replace tls.crt and tls.key"
-                );
-                reported_at = Some(Instant::now());
+        reported_at.retain(|_, at| at.elapsed() < CERTIFICATE_REPORT_INTERVAL);
+        for finding in CertificateFacts::read(&tls).findings(SystemTime::now()) {
+            if reported_at.contains_key(&finding.code) {
+                continue;
             }
+            let message = format!("{}: {}; {}", finding.title, finding.facts, finding.fix);
+            if finding.is_error {
+                tracing::error!("{message}");
+            } else {
+                tracing::warn!("{message}");
+            }
+            reported_at.insert(finding.code, Instant::now());
         }
 
         tokio::select! {

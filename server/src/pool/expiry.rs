@@ -3,12 +3,13 @@
 //! A periodic sweep removes each block shortly before it reaches the maximum age. At that age the removal is therefore
 //! durable and known to the directory, and no change of a clock can bring the block back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_proto::{BlockId, NamespaceId};
+use hearth_service_common::run_blocking;
 use hearth_store::Store;
 
 /// Number of sweeps within the shortest maximum age. Each sweep reads the whole index.
@@ -53,7 +54,8 @@ impl Expiry {
         self.sweep_count.load(Ordering::Acquire)
     }
 
-    /// Sweeps while any namespace has a maximum age, and after a change of these settings. Never returns.
+    /// Sweeps while any namespace has a maximum age, and after a change of these settings. Also drops the counters of
+    /// deleted namespaces. Never returns.
     pub(super) async fn run(&self) {
         let mut swept_ages = BTreeMap::new();
         let mut swept_at = Instant::now();
@@ -68,8 +70,18 @@ impl Expiry {
                 pause = pause.max(rest_after(swept_at.elapsed()));
             }
             swept_ages = max_ages;
+            self.forget_deleted_namespaces().await;
             tokio::time::sleep(pause).await;
         }
+    }
+
+    async fn forget_deleted_namespaces(&self) {
+        let specs = self.cluster.namespaces().into_iter().filter_map(|namespace| namespace.spec);
+        let mut ids: BTreeSet<NamespaceId> = specs.map(|spec| NamespaceId(spec.namespace_id)).collect();
+        // The default namespace exists without a record.
+        ids.insert(NamespaceId::DEFAULT);
+        let store = self.store.clone();
+        run_blocking(move || store.retain_namespace_stats(|id| ids.contains(&id))).await;
     }
 
     fn max_ages(&self) -> BTreeMap<NamespaceId, Duration> {

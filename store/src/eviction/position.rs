@@ -2,6 +2,9 @@
 
 use super::QueueKind;
 
+/// Time after its last use for which a block is *live*, in microseconds. An hour covers the pauses of agent sessions.
+const HORIZON_US: u64 = 3_600_000_000;
+
 /// A time in units of 2^16 microseconds, about 66 ms.
 ///
 /// *Units*: the caller chooses the origin, which precedes every use. The time stands still after 2.2 years.
@@ -46,6 +49,15 @@ impl QueuePosition {
     /// belongs in the normal queue, at the time of that use. Otherwise the position is unchanged.
     pub(crate) fn after_use(self, used_at: Tick) -> Self {
         if used_at > self.queued_at { Self { queue: QueueKind::Normal, queued_at: used_at } } else { self }
+    }
+
+    /// Returns the time from which a block at this position is dead, unless it is used again. A demoted block is dead
+    /// already.
+    pub(crate) fn live_until_us(self) -> u64 {
+        match self.queue {
+            QueueKind::Demoted => 0,
+            QueueKind::Normal => self.queued_at.begin_us() + HORIZON_US,
+        }
     }
 
     /// Packs the position into 32 bits: the queue in the upper two bits, and the time in the others.

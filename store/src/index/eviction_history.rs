@@ -71,6 +71,19 @@ pub enum EvictionReason {
 }
 
 impl EvictionReason {
+    /// True if the block left because the store lacked space.
+    pub(crate) fn is_for_space(self) -> bool {
+        matches!(
+            self,
+            Self::LowestRank(_)
+                | Self::NotWritten(_)
+                | Self::Unwritten(_)
+                | Self::CapacityReduced(_)
+                | Self::LongerBlock(_)
+                | Self::RetentionExpired
+        )
+    }
+
     /// Returns the reason to record if the block of `entry` is evicted from `tier` for `goal`. An expired retention takes
     /// precedence. For an eviction from the arena, the reason also explains why the block was not on NVMe.
     pub(crate) fn of_eviction(

@@ -2,6 +2,7 @@
 
 mod entry;
 mod eviction_history;
+mod namespace_stats;
 mod table;
 
 use std::ops::ControlFlow;
@@ -14,6 +15,7 @@ pub(crate) use entry::{BlockVersion, IndexEntry, NewBlock, NvmeReplica, SECTORS_
 use eviction_history::EvictionHistory;
 pub use eviction_history::{EvictionReason, EvictionRecord};
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, TraceParent, Urgency};
+pub use namespace_stats::NamespaceStats;
 use rustc_hash::FxHashMap;
 use table::{ENTRIES_MAX, Table};
 use tokio::sync::{oneshot, watch};
@@ -160,6 +162,8 @@ pub(crate) struct Shard {
     pub(crate) waiters: FxHashMap<BlockId, Vec<oneshot::Sender<DurabilityResult>>>,
     /// Number of gets that this shard has answered from the arena.
     pub(crate) gets_host: u64,
+    /// The part of this shard in the use of each namespace. `nvme_bytes` stays zero, because the evictor counts them.
+    pub(crate) namespace_stats: FxHashMap<NamespaceId, NamespaceStats>,
     /// Ranks that the index on disk does not have yet.
     pub(crate) unsaved_ranks: ChangedRanks,
     /// Ranks that the copies on other nodes do not have yet.
@@ -262,6 +266,7 @@ impl Shard {
             reads_in_flight: FxHashMap::default(),
             waiters: FxHashMap::default(),
             gets_host: 0,
+            namespace_stats: FxHashMap::default(),
             unsaved_ranks: ChangedRanks::default(),
             unshared_ranks: ChangedRanks::default(),
             eviction_history: EvictionHistory::default(),
@@ -316,6 +321,18 @@ impl Shard {
     /// Every entry.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &IndexEntry> {
         self.chunks.iter().flat_map(|chunk| chunk.iter().flatten())
+    }
+
+    /// The counters of a namespace in this shard.
+    pub(crate) fn stats_mut(&mut self, namespace: NamespaceId) -> &mut NamespaceStats {
+        self.namespace_stats.entry(namespace).or_default()
+    }
+
+    /// Counts a get that has found a block.
+    pub(crate) fn count_hit(&mut self, namespace: NamespaceId, payload_len: u32) {
+        let stats = self.stats_mut(namespace);
+        stats.hit_blocks += 1;
+        stats.hit_bytes += u64::from(payload_len);
     }
 
     /// Marks the eviction rank of a block as changed by this node, so that the rank is later saved to the index on disk
@@ -396,6 +413,12 @@ impl Shard {
         reason: EvictionReason,
         unix_ms: u64,
     ) {
+        if reason.is_for_space() || matches!(reason, EvictionReason::QuotaExceeded(_)) {
+            let payload_bytes = u64::from(self.entry(handle).payload_len());
+            let stats = self.stats_mut(self.entry(handle).id().namespace);
+            stats.evicted_blocks += 1;
+            stats.evicted_bytes += payload_bytes;
+        }
         let hash = self.remove(handle);
         self.eviction_history.record(hash, tier, reason, unix_ms);
     }
@@ -429,6 +452,9 @@ impl Shard {
             }
         };
 
+        let namespace = self.entry(handle).id().namespace;
+        self.stats_mut(namespace).host_bytes += u64::from(self.entry(handle).payload_len());
+
         let payload_address = block.slot().payload().as_ptr().addr();
         self.arena_entries[index as usize] = Some(ArenaEntry { block, payload_address });
         self.entry_mut(handle).set_host(index);
@@ -441,7 +467,10 @@ impl Shard {
             return None;
         }
         let index = entry.host();
+        let namespace = entry.id().namespace;
+        let payload_bytes = u64::from(entry.payload_len());
         entry.clear_host();
+        self.stats_mut(namespace).host_bytes -= payload_bytes;
         self.free_arena_entries.push(index);
         self.arena_entries[index as usize].take().map(|arena_entry| arena_entry.block)
     }

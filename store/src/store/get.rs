@@ -99,6 +99,8 @@ pub(super) fn get_host(core: &Core, id: &BlockId) -> Option<Lease> {
     shard.prefetch_host(handle);
     core.record_use(&mut shard, handle, None, now_us);
     shard.gets_host += 1;
+    let payload_len = shard.entry(handle).payload_len();
+    shard.count_hit(id.namespace, payload_len);
     shard.host(handle).map(|host| Lease::new(host, Tier::Host))
 }
 
@@ -136,15 +138,21 @@ pub(super) async fn get(
                     continue;
                 };
 
-                if let Some(entry) = core.index.shard(id).entry_of_version(&record.version) {
+                let mut shard = core.index.shard(id);
+                if let Some(entry) = shard.entry_of_version(&record.version) {
                     // Remembers this read, so that a second one soon after promotes the block. For a block that was
                     // promoted now, the flag has no effect, because it is cleared when the block leaves the arena.
                     entry.set_streamed();
                 }
                 match outcome {
-                    GetOutcome::Hit(_) => core.counters.gets_nvme.add(1),
+                    GetOutcome::Hit(_) => {
+                        core.counters.gets_nvme.add(1);
+                        shard.count_hit(id.namespace, record.payload_len);
+                    }
                     GetOutcome::Miss(_) => core.counters.gets_missed.add(1),
                 }
+                // The guard of the read locks the shard when it is dropped.
+                drop(shard);
                 return Ok(outcome);
             }
         }
@@ -228,12 +236,14 @@ fn look_up(
 
     if let Some(host) = shard.host(handle) {
         // A block that the read of another call has brought into the arena counts as found on NVMe.
+        let lease = Lease::new(host, if has_waited_for_read { Tier::Nvme } else { Tier::Host });
         if has_waited_for_read {
             core.counters.gets_nvme.add(1);
-            return LookupResult::Host(Lease::new(host, Tier::Nvme));
+        } else {
+            shard.gets_host += 1;
         }
-        let lease = Lease::new(host, Tier::Host);
-        shard.gets_host += 1;
+        let payload_len = shard.entry(handle).payload_len();
+        shard.count_hit(id.namespace, payload_len);
         return LookupResult::Host(lease);
     }
 

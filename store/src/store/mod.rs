@@ -34,7 +34,7 @@ pub use replica::BlockCopy;
 use crate::arena::{Arena, Lease, SlotMut};
 use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, ReserveError};
 use crate::eviction::Tick;
-use crate::index::EvictionRecord;
+use crate::index::{EvictionRecord, NamespaceStats};
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::sync::Clock;
 use crate::tiers::deltas::DeltaStatus;
@@ -481,6 +481,20 @@ impl Store {
     /// A snapshot of the counters.
     pub fn stats(&self) -> StoreStats {
         self.core().stats()
+    }
+
+    /// A snapshot of the counters of each namespace that has used this store. Locks each shard of the index in turn, which
+    /// takes milliseconds with a thousand namespaces.
+    pub fn namespace_stats(&self) -> BTreeMap<NamespaceId, NamespaceStats> {
+        self.core().namespace_stats()
+    }
+
+    /// Drops the counters of the namespaces for which `exists` is false. Counters stay while their namespace has blocks in
+    /// the arena, so call this regularly. `exists` must not call the store.
+    pub fn retain_namespace_stats(&self, exists: impl Fn(NamespaceId) -> bool) {
+        for mut shard in self.core().index.shards() {
+            shard.namespace_stats.retain(|id, stats| stats.host_bytes > 0 || exists(*id));
+        }
     }
 
     /// The memory of the arena, sealed against other writers, and its address range in this process. Every

@@ -378,7 +378,11 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     }
     if let PutOrigin::Client(_) = request.origin {
         core.counters.client_put_bytes.add(u64::from(request.payload_len));
+        let stats = shard.stats_mut(request.id.namespace);
+        stats.put_blocks += 1;
+        stats.put_bytes += u64::from(request.payload_len);
     }
+    core.counters.latest_writer.set(request.id.namespace.0.into());
 
     let durability = match request.ack {
         AckLevel::Durable => Some(shard.add_durability_waiter(&request.id)),

@@ -264,6 +264,12 @@ impl Evictor {
         self.namespaces.get(&id).map_or(0, |namespace| namespace.charged_bytes)
     }
 
+    /// The charged bytes of each namespace that has blocks.
+    pub(crate) fn used_bytes(&self) -> BTreeMap<NamespaceId, u64> {
+        let used = self.namespaces.iter().map(|(id, namespace)| (*id, namespace.charged_bytes));
+        used.filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
     /// The block of a namespace that would be evicted first.
     pub(crate) fn next_in_namespace(
         &mut self,

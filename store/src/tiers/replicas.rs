@@ -624,6 +624,9 @@ impl Core {
                 lost_parts.push(id);
             }
         }
+        if reason.is_for_space() {
+            self.count_displacement(shard, handle);
+        }
         shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
     }
 

@@ -1,9 +1,14 @@
 //! The counters of a store.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use hearth_proto::NamespaceId;
 
 use super::nvme::write::WriteCause;
 use super::{Core, NvmeTier};
+use crate::eviction::EntryHandle;
+use crate::index::{NamespaceStats, Shard};
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -129,6 +134,8 @@ pub(crate) struct StoreCounters {
     pub(crate) own_put_bytes: Counter,
     /// Payload bytes of the new blocks of clients.
     pub(crate) client_put_bytes: Counter,
+    /// The id of the namespace of the latest new block.
+    pub(crate) latest_writer: Counter,
     pub(crate) hidden_blocks: Counter,
     pub(crate) lost_blocks: Counter,
     /// Evictions from the last tier for space.
@@ -152,6 +159,36 @@ impl StoreCounters {
 }
 
 impl Core {
+    /// Adds up the counters of each namespace.
+    pub(crate) fn namespace_stats(&self) -> BTreeMap<NamespaceId, NamespaceStats> {
+        let mut totals: BTreeMap<NamespaceId, NamespaceStats> = BTreeMap::new();
+        if let Some(nvme) = &self.nvme {
+            let used_bytes = nvme.evictor.lock().used_bytes();
+            for (id, nvme_bytes) in used_bytes {
+                totals.entry(id).or_default().nvme_bytes = nvme_bytes;
+            }
+        }
+        for shard in self.index.shards() {
+            for (id, stats) in &shard.namespace_stats {
+                *totals.entry(*id).or_default() += *stats;
+            }
+        }
+        totals
+    }
+
+    /// Counts a block that leaves the store for lack of space as displaced, if it is live and another namespace is
+    /// writing.
+    pub(super) fn count_displacement(&self, shard: &mut Shard, handle: EntryHandle) {
+        let entry = shard.entry(handle);
+        let writer = NamespaceId(self.counters.latest_writer.value() as u32);
+        let is_live = self.clock.now_us() < entry.last_use().live_until_us();
+        // Blocks may be evicted before the first put, for example when the tier has become smaller.
+        if is_live && writer != entry.id().namespace && self.counters.puts.value() > 0 {
+            let payload_bytes = u64::from(entry.payload_len());
+            shard.stats_mut(writer).displaced_bytes += payload_bytes;
+        }
+    }
+
     /// A snapshot of the counters.
     pub(crate) fn stats(&self) -> StoreStats {
         let counters = &self.counters;

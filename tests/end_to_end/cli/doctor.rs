@@ -232,7 +232,8 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
             .expect_code(0);
     }
     check(issue("client", "namespace/default", 90 * DAY).path())
-        .expect("nodes", "skipped", "operator")
+        .expect("nodes", "ok", "1 of 1")
+        .expect("raft", "skipped", "reader or operator")
         .expect_code(0);
     let foreign =
         CertificateAuthority::new().and_then(|other| other.issue_role("client", "hearth://operator"));

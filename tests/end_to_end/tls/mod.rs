@@ -3,11 +3,13 @@
 mod certificates;
 mod command_log;
 mod erasure;
+mod expiry;
 mod issuing;
 mod permissions;
 mod removed_nodes;
 mod routing;
 mod settings;
+mod usage;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -78,9 +78,13 @@ class Cluster:
     def metadata(self) -> dict:
         """Returns what the operator and the tenants have entered."""
         pins = [self.client(name).cli(self.nodes[0].addr_flag, "pins")["pins"] for name in ("default", "team-a")]
+        namespaces = self.operate("namespace list")["namespaces"]
+        for namespace in namespaces:
+            # The usage is no metadata: it changes with every put.
+            namespace.pop("usage", None)
         return {
             "members": [[member["node_id"], member["name"]] for member in self.operate("nodes")["nodes"]],
-            "namespaces": self.operate("namespace list")["namespaces"],
+            "namespaces": namespaces,
             "pins": pins,
         }
 

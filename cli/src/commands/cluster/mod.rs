@@ -5,6 +5,7 @@ pub(super) mod purge;
 pub(super) mod recover;
 mod status;
 pub(super) mod unerased;
+pub(super) mod usage;
 
 use hearth_client::Client;
 use hearth_proto::{ClusterId, v1};

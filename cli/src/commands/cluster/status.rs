@@ -1,6 +1,7 @@
-//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of every node, and the findings of
-//! the nodes.
+//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of the namespaces and of every node,
+//! and the findings of the nodes. A tenant sees its own models, usage and findings, and the states of the nodes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
@@ -8,16 +9,18 @@ use hearth_client::{CallError, Client, StatusError};
 use hearth_pool::policy::PoolSummary;
 use hearth_proto::router::{PromptTokens, ServedModel};
 use hearth_proto::v1;
+use hearth_server::NamespaceTotals;
 use hearth_server::findings::{self, StatusAnswer};
 use serde_json::json;
 
+use super::usage::{NODES_IN_FLIGHT_MAX, is_tenant, usage_table};
 use super::{format_cluster_id, node_json, state_name};
 use crate::args::OutputFormat;
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Maximum number of nodes that `status` asks concurrently. Each takes a connection, and a shell often allows 1,024 files.
-const NODES_IN_FLIGHT_MAX: usize = 128;
+/// Number of namespaces, and of models, that the tables show. JSON has all of them.
+const ROWS_MAX: usize = 20;
 
 /// Width of the output. Longer texts and cells continue on the next line.
 const COLUMNS_MAX: u16 = 100;
@@ -33,13 +36,19 @@ struct NodeRow<'a> {
 /// followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.admin().nodes().await?;
-    let (rows, mut models) = tokio::join!(ask_nodes(client, &listed.nodes), client.engines().served_models());
+    let (rows, mut models, namespaces) = tokio::join!(
+        ask_nodes(client, &listed.nodes),
+        client.engines().served_models(),
+        client.admin().namespaces()
+    );
     if let Ok(models) = &mut models {
         models.retain(|model| !model.is_alias);
     }
 
     let pools = rows.iter().filter_map(NodeRow::status).filter_map(|status| status.pool.as_ref());
-    let cache = PoolSummary::of(pools);
+    let cache = if is_tenant(client.config()) { None } else { Some(PoolSummary::of(pools)) };
+    let usage = namespaces
+        .map(|namespaces| NamespaceTotals::of(&namespaces, rows.iter().filter_map(NodeRow::status)));
     let answers: Vec<StatusAnswer<'_>> = rows.iter().filter_map(NodeRow::to_answer).collect();
     let findings = findings::summarize(&answers);
 
@@ -52,13 +61,20 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
             "cluster_name": listed.cluster_name,
             "models": models,
             "cache": cache,
+            "namespaces": usage.ok(),
             "nodes": nodes,
             "findings": findings,
         }))?;
     } else {
         print_models(&models);
-        print_cache(&listed, &cache, &rows);
-        print_node_table(&rows);
+        print_usage(client, &usage);
+        match &cache {
+            Some(cache) => {
+                print_cache(&listed, cache, &rows);
+                print_node_table(&rows);
+            }
+            None => print_cluster_for_tenant(&listed, &rows),
+        }
         for finding in &findings {
             print_wrapped("", &format!("{}: {}", finding.title, finding.facts));
             print_wrapped("  fix: ", &finding.fix);
@@ -123,6 +139,8 @@ impl<'a> NodeRow<'a> {
         match &self.answer {
             None => json!({ "node": node }),
             Some(Err(error)) => json!({ "node": node, "error": error.to_string() }),
+            // A tenant receives no numbers of the node.
+            Some(Ok(status)) if status.store.is_none() => json!({ "node": node, "version": status.version }),
             Some(Ok(status)) => json!({
                 "node": node,
                 "version": status.version,
@@ -183,6 +201,10 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
         rows.push((name, model));
         all.tokens.get_or_insert_default().add(&model.tokens.unwrap_or_default());
     }
+    if rows.len() > ROWS_MAX {
+        rows.sort_by_key(|(_, model)| Reverse(model.tokens.unwrap_or_default().total()));
+        rows.truncate(ROWS_MAX);
+    }
     let model_count = rows.len();
     if model_count > 1 {
         rows.push(("all".into(), &all));
@@ -199,6 +221,44 @@ fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
         print_field(label, &format!("{name}: {}", format_engines(model)));
         label = "";
     }
+    if models.len() > model_count {
+        print_field(
+            label,
+            &format!("and those of {} more models, which `-o json` shows", models.len() - model_count),
+        );
+    }
+}
+
+/// Prints the usage of the largest namespaces. A cluster without tenants has no such table.
+fn print_usage(client: &Client, usage: &Result<Vec<NamespaceTotals>, CallError>) {
+    let namespaces = match usage {
+        Ok(namespaces) => namespaces,
+        Err(error) => return print_field("namespaces", &format!("unknown: {error}")),
+    };
+    if namespaces.len() <= 1 && !is_tenant(client.config()) {
+        return;
+    }
+    let (header, rows) = usage_table(client, namespaces.iter().take(ROWS_MAX));
+    print_table(header, rows);
+    if namespaces.len() > ROWS_MAX {
+        print_field(
+            "namespaces",
+            &format!("{} in all, which `hearth namespace list` shows", namespaces.len()),
+        );
+    }
+}
+
+/// Prints how many nodes serve. A tenant may not read their numbers, which include those of other tenants.
+fn print_cluster_for_tenant(listed: &v1::ListNodesResponse, rows: &[NodeRow<'_>]) {
+    let member_count = rows.iter().filter(|row| row.node.is_expected()).count();
+    let serving_count =
+        rows.iter().filter_map(NodeRow::status).filter(|status| findings::is_ready(status)).count();
+    print_field("nodes", &format!("{serving_count} of {member_count} serve"));
+    print_field("cluster", &format!("{} ({})", format_cluster_id(&listed.cluster_id), listed.cluster_name));
+    print_field(
+        "capacity",
+        "the numbers of the whole cache need a certificate with the role reader or operator",
+    );
 }
 
 fn cause_cells(name: &str, model: &ServedModel) -> Vec<String> {

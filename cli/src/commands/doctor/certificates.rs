@@ -1,11 +1,11 @@
 //! The certificates in a folder of this host.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use hearth_server::config::Config;
-use hearth_server::findings::{CERTIFICATE_WARNING, format_validity};
-use hearth_tls::{CertificateRole, NODE_DNS_NAME, Tls};
+use hearth_server::findings::format_expiry;
+use hearth_tls::{CERTIFICATE_WARNING, CertificateRole, NODE_DNS_NAME, Tls};
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::X509Certificate;
@@ -47,8 +47,7 @@ struct Certificate {
     role: CertificateRole,
     has_node_name: bool,
     expires_at: SystemTime,
-    /// The latest expiry in `ca.crt`, which has two authorities while one replaces the other.
-    authority_expires_at: Option<SystemTime>,
+    authority_expires_at: SystemTime,
 }
 
 impl CertificateFacts {
@@ -87,16 +86,14 @@ impl CertificateFacts {
         }
 
         let warn_before = now + CERTIFICATE_WARNING;
-        let remaining = format_remaining(certificate.expires_at, now);
-        let message = format!("the certificate in {dir} (role {role}) expires in {remaining}");
+        let expiry = format_expiry(certificate.expires_at, now);
+        let message = format!("the certificate in {dir} (role {role}) {expiry}");
         if certificate.expires_at < warn_before {
             return Finding::warning("certificates", message, RENEW);
         }
-        if let Some(expires_at) = certificate.authority_expires_at
-            && expires_at < warn_before
-        {
-            let message =
-                format!("the authority in {dir}/ca.crt expires in {}", format_remaining(expires_at, now));
+        if certificate.authority_expires_at < warn_before {
+            let expiry = format_expiry(certificate.authority_expires_at, now);
+            let message = format!("the authority in {dir}/ca.crt {expiry}");
             let fix = "add a new authority to ca.crt on all hosts (`hearth certs trust`), then issue new certificates with it";
             return Finding::warning("certificates", message, fix);
         }
@@ -122,13 +119,11 @@ fn read_certificate(dir: &Path) -> Result<Certificate, String> {
 
     let chain_blocks = read_pem_blocks(&dir.join("tls.crt"));
     let leaf = chain_blocks.iter().find_map(|pem| pem.parse_x509().ok());
-    let authority_blocks = read_pem_blocks(&dir.join("ca.crt"));
-    let authorities = authority_blocks.iter().filter_map(|pem| pem.parse_x509().ok());
     Ok(Certificate {
         role: tls.role(),
         has_node_name: leaf.is_some_and(|leaf| has_node_name(&leaf)),
         expires_at: tls.expires_at(),
-        authority_expires_at: authorities.map(|authority| expiry(&authority)).max(),
+        authority_expires_at: tls.authority_expires_at(),
     })
 }
 
@@ -144,18 +139,10 @@ fn has_node_name(certificate: &X509Certificate<'_>) -> bool {
     names.value.general_names.contains(&GeneralName::DNSName(NODE_DNS_NAME))
 }
 
-/// Returns the time at which a certificate expires.
-fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
-    let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
-    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
-}
-
-fn format_remaining(end: SystemTime, now: SystemTime) -> String {
-    format_validity(end.duration_since(now).unwrap_or_default())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::super::finding::{Level, assert_only};
     use super::CertificateUser::{Client, Node};
     use super::*;
@@ -169,7 +156,7 @@ mod tests {
             role: CertificateRole::Node,
             has_node_name: true,
             expires_at: now + DAY * 14,
-            authority_expires_at: Some(now + DAY * 14),
+            authority_expires_at: now + DAY * 14,
         };
         let operator = || Certificate { role: CertificateRole::Operator, ..node() };
         for (certificate, user, level, text) in [
@@ -179,7 +166,7 @@ mod tests {
             (Ok(operator()), CertificateUser::NodeOrOperator, Level::Ok, "role operator"),
             (Ok(Certificate { has_node_name: false, ..node() }), Node, Level::Error, "DNS:hearth"),
             (Ok(Certificate { expires_at: now + DAY, ..node() }), Node, Level::Warning, "in 24 h"),
-            (Ok(Certificate { authority_expires_at: Some(now), ..node() }), Node, Level::Warning, "ca.crt"),
+            (Ok(Certificate { authority_expires_at: now, ..node() }), Node, Level::Warning, "ca.crt"),
             (Err("has expired".into()), Client, Level::Error, "has expired"),
         ] {
             let facts = CertificateFacts { dir: "/tls".into(), certificate };

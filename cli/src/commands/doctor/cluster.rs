@@ -11,10 +11,14 @@ use tokio::time::timeout;
 use super::finding::Finding;
 use super::transport::TransportFacts;
 use super::{clock, transport};
+use crate::commands::cluster::usage::is_tenant;
 
 /// Maximum number of nodes that are checked concurrently. Checking one node takes about five connections.
 const NODES_IN_FLIGHT_MAX: usize = 32;
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Why a tenant receives no findings about the nodes themselves.
+const TENANT_LIMITS: &str =
+    "this check and those of drives and capacity need a certificate with the role reader or operator";
 
 #[derive(Debug)]
 pub(super) struct ClusterFacts {
@@ -24,10 +28,10 @@ pub(super) struct ClusterFacts {
 }
 
 /// Facts that the role of the certificate does not allow, or that a node did not provide, are `None`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct NodeFacts {
     node: v1::Node,
-    status: Option<Result<v1::ReadStatusResponse, String>>,
+    status: Result<v1::ReadStatusResponse, String>,
     clock_offset_seconds: Option<i64>,
     transports: Option<TransportFacts>,
 }
@@ -68,12 +72,7 @@ impl ClusterFacts {
     /// Returns the findings from the status of the nodes. If at least one node has answered, the checks `nodes`, `raft`
     /// and `versions` get a result also when no node has reported a problem with them.
     fn status_findings(&self) -> Vec<Finding> {
-        let answers: Vec<StatusAnswer<'_>> = self.nodes.iter().filter_map(NodeFacts::answer).collect();
-        if answers.is_empty() {
-            let reason = "the status needs a certificate of an operator or reader";
-            return vec![Finding::skipped("nodes", reason)];
-        }
-
+        let answers: Vec<StatusAnswer<'_>> = self.nodes.iter().map(NodeFacts::answer).collect();
         let mut findings: Vec<Finding> = summarize(&answers).into_iter().map(Finding::from).collect();
         let Some(any_status) = answers.iter().find_map(|(_, answer)| answer.as_ref().ok()) else {
             return findings;
@@ -81,7 +80,11 @@ impl ClusterFacts {
 
         let default_findings = [
             Finding::ok("nodes", format!("{0} of {0} nodes are up", self.nodes.len())),
-            raft_finding(&answers),
+            if is_tenant(&self.client) {
+                Finding::skipped("raft", TENANT_LIMITS)
+            } else {
+                raft_finding(&answers)
+            },
             own_version_finding(&any_status.version),
         ];
         for default_finding in default_findings {
@@ -100,48 +103,32 @@ impl NodeFacts {
         let config = client.config();
         let offset = clock::measure_offset(&node.control_address, config.tls.as_ref());
         let (status, transports, offset) = tokio::join!(
-            read_status(client, &node),
+            client.admin().node_status(&node),
             check_transports(client, &node),
             timeout(config.deadline, offset)
         );
+        let status = status.map_err(|error| error.problem);
 
         // A node that does not answer gets only this error. Its other facts are dropped, because they may be those of
         // another node that has taken its address.
-        if matches!(status, Some(Err(_))) {
-            return Self { node, status, ..Self::default() };
+        if status.is_err() {
+            return Self { node, status, clock_offset_seconds: None, transports: None };
         }
         Self { node, status, clock_offset_seconds: offset.ok().flatten(), transports }
     }
 
-    /// Returns the node with its status or its error, for [`summarize`]; `None` if the certificate may not read the
-    /// status.
-    fn answer(&self) -> Option<StatusAnswer<'_>> {
-        let answer = match self.status.as_ref()? {
-            Ok(status) => Ok(status),
-            Err(problem) => Err(problem.clone()),
-        };
-        Some((&self.node, answer))
+    /// Returns the node with its status or its error, for [`summarize`].
+    fn answer(&self) -> StatusAnswer<'_> {
+        (&self.node, self.status.as_ref().map_err(String::clone))
     }
-}
-
-/// Asks a node for its status, and returns the status or the reason for the failure.
-///
-/// A tenant's certificate does not allow that call. The result is then an error if the cluster lists the node as down,
-/// and otherwise `None`.
-async fn read_status(client: &Client, node: &v1::Node) -> Option<Result<v1::ReadStatusResponse, String>> {
-    if matches!(certificate_role(client), Some(CertificateRole::Tenant(_))) {
-        if node.state() == v1::NodeState::Down {
-            return Some(Err("the leader declared it down".to_owned()));
-        }
-        return None;
-    }
-    let answer = client.admin().node_status(node).await;
-    Some(answer.map_err(|error| error.problem))
 }
 
 /// Connects to a node over each transport. Returns `None` for the roles router and reader, which may not transfer blocks.
 async fn check_transports(client: &Client, node: &v1::Node) -> Option<TransportFacts> {
-    if matches!(certificate_role(client), Some(CertificateRole::Router | CertificateRole::Reader)) {
+    if matches!(
+        certificate_role(client),
+        Some(CertificateRole::Router | CertificateRole::TenantRouter(_) | CertificateRole::Reader)
+    ) {
         return None;
     }
     Some(TransportFacts::gather(client, node).await)
@@ -175,11 +162,11 @@ mod tests {
     use super::super::finding::{Level, assert_only};
     use super::*;
 
-    fn cluster(status: Option<Result<v1::ReadStatusResponse, String>>) -> ClusterFacts {
+    fn cluster(status: Result<v1::ReadStatusResponse, String>) -> ClusterFacts {
         let node = v1::Node { name: "a".into(), ..Default::default() };
         ClusterFacts {
             client: ClientConfig::new(["a:7400"]),
-            nodes: vec![NodeFacts { node, status, ..NodeFacts::default() }],
+            nodes: vec![NodeFacts { node, status, clock_offset_seconds: None, transports: None }],
         }
     }
 
@@ -195,12 +182,11 @@ mod tests {
         };
         let hot = v1::ReadStatusResponse { findings: vec![finding], ..healthy.clone() };
         for (status, level, text) in [
-            (Some(Ok(healthy)), Level::Ok, "1 of 1 nodes are up"),
-            (Some(Ok(newer)), Level::Warning, "this program"),
-            (Some(Ok(hot.clone())), Level::Warning, "Too hot: a (90 C)"),
-            (Some(Ok(hot)), Level::Warning, "fix: cool it"),
-            (Some(Err("refused".into())), Level::Error, "(refused)"),
-            (None, Level::Skipped, "operator"),
+            (Ok(healthy), Level::Ok, "1 of 1 nodes are up"),
+            (Ok(newer), Level::Warning, "this program"),
+            (Ok(hot.clone()), Level::Warning, "Too hot: a (90 C)"),
+            (Ok(hot), Level::Warning, "fix: cool it"),
+            (Err("refused".into()), Level::Error, "(refused)"),
         ] {
             assert_only(cluster(status).findings(), level, text);
         }

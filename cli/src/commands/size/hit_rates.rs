@@ -7,7 +7,8 @@ use hearth_proto::v1;
 use serde_json::json;
 
 use crate::args::OutputFormat;
-use crate::exit::ExitStatus;
+use crate::commands::cluster::usage::is_tenant;
+use crate::exit::{BadRequest, ExitStatus};
 use crate::output::{self, format_bytes};
 
 /// Prints the hit rates at a quarter to four times the cluster's capacity. Fails if the cluster has had too little traffic.
@@ -37,6 +38,10 @@ pub(crate) async fn hit_rates(client: &Client, format: OutputFormat) -> anyhow::
 
 /// Asks one node for the curve. Every node has that of the whole cluster.
 async fn read_curve(client: &Client) -> anyhow::Result<v1::HitRateCurve> {
+    if is_tenant(client.config()) {
+        let problem = "the hit rates of the whole cache need a certificate with the role reader or operator";
+        return Err(BadRequest(problem.into()).into());
+    }
     let listed = client.admin().nodes().await?;
     let answering_node = listed.nodes.iter().find(|node| node.node_id == listed.node_id);
     let node = answering_node.context("the node has not joined its cluster yet; try again")?;

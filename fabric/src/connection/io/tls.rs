@@ -61,7 +61,7 @@ impl<I: ReadHalf, O: WriteHalf> MaybeTlsStream<I, O> {
         tls: &Tls,
         address: Option<SocketAddr>,
     ) -> io::Result<(Self, PeerCertificate)> {
-        let mut connection = tls.server_connection()?;
+        let mut connection = tls.server_connection(address)?;
         let finished = handshake(&mut connection, &input, &output).await;
         finished.map_err(|error| tls.explain_accept_error(address, error))?;
         let Some(certificate) = PeerCertificate::from_connection(&connection, address) else {

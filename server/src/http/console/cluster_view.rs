@@ -22,10 +22,10 @@ use tokio::time::{sleep, timeout};
 use tonic::Request;
 use tonic::transport::Channel;
 
-use super::status_relay::ReportedStatuses;
-use crate::findings;
+use super::status_relay::{REPORTED_NAMESPACES_MAX, ReportedStatuses};
 use crate::grpc::DirectoryService;
 use crate::pool::drain::ProgressTracker;
+use crate::{NamespaceTotals, findings};
 
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
 /// for it.
@@ -33,6 +33,8 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
+/// Number of namespaces that the page shows.
+const SHOWN_NAMESPACES_MAX: usize = 20;
 /// The pause after a round of calls lasts this long for each node of the cluster, because the leader's answer with the
 /// statuses of the storage nodes grows with their number.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
@@ -112,6 +114,7 @@ impl ClusterView {
             "nodes": nodes,
             "groups": groups,
             "pool": pool,
+            "namespaces": self.describe_namespaces(),
             "hit_rates": self.own_status.pool.hit_rates.curve().as_ref().map(describe_hit_rates),
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "progress": self.progress.lock().clone(),
@@ -136,6 +139,19 @@ impl ClusterView {
         let answers = self.answers.lock();
         let statuses = answers.values().flatten();
         PoolSummary::of(statuses.filter_map(|status| status.pool.as_ref()))
+    }
+
+    /// Returns the usage of the largest namespaces in the latest answers of the nodes, as JSON for the page.
+    fn describe_namespaces(&self) -> Value {
+        let namespaces = self.cluster.namespaces();
+        let mut totals = NamespaceTotals::of(&namespaces, self.answers.lock().values().flatten());
+        totals.retain(NamespaceTotals::is_used);
+        let used_count = totals.len();
+        totals.truncate(SHOWN_NAMESPACES_MAX);
+        // A storage node reports only its largest namespaces.
+        let is_partial =
+            used_count >= REPORTED_NAMESPACES_MAX && self.members().iter().any(|node| !node.directory);
+        json!({ "largest": totals, "count": used_count, "is_partial": is_partial })
     }
 
     /// Returns the nodes that should be running, ordered by id.

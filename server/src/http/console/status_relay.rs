@@ -20,6 +20,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(5);
 /// Largest report that the leader accepts (INV-BOUND).
 const REPORT_BYTES_MAX: usize = 16 << 10;
+/// Number of namespaces in a report, which has the largest ones. Each takes up to 100 bytes.
+pub(super) const REPORTED_NAMESPACES_MAX: usize = 32;
 
 const _: () = assert!(
     2 * (REPORT_INTERVAL.as_millis() + PEER_CALL_TIMEOUT.as_millis()) < REPORT_LIFETIME.as_millis(),
@@ -64,8 +66,10 @@ impl ReportedStatuses {
     async fn report_to_leader(&self, own_status: &impl Admin) {
         let Some(leader) = self.cluster.control_leader_channel() else { return };
         let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await else { return };
+        let mut status = status.into_inner();
+        status.namespaces.truncate(REPORTED_NAMESPACES_MAX);
         let mut client = StatusRelayClient::new(leader);
-        let _answer = timeout(PEER_CALL_TIMEOUT, client.report_status(status.into_inner())).await;
+        let _answer = timeout(PEER_CALL_TIMEOUT, client.report_status(status)).await;
     }
 
     /// Asks the control leader for the latest statuses that the storage nodes have reported. Returns `None` if no leader

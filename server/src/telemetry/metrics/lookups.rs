@@ -1,30 +1,41 @@
 //! Metrics of lookups in the directory.
 
-use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
 use std::time::Instant;
 
 use hearth_cluster::Cluster;
 use hearth_proto::NamespaceId;
 use hearth_proto::router::MissReason;
 use hearth_service_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram};
-use hearth_service_common::metrics::{BoundedLabel, OTHER_LABEL, reason_label};
+use hearth_service_common::metrics::{OTHER_LABEL, reason_label};
 use hearth_store::EvictionReason;
-use metrics::{Counter, counter, describe_counter};
+use metrics::{counter, describe_counter};
 use parking_lot::Mutex;
 
-static NAMESPACE_LABELS: LazyLock<BoundedLabel<NamespaceId>> = LazyLock::new(BoundedLabel::default);
-/// The counters of blocks, by namespace label. Searching the exporter for them would be a notable part of a lookup.
-static BLOCK_COUNTERS: LazyLock<Mutex<HashMap<Arc<str>, BlockCounters>>> = LazyLock::new(Mutex::default);
+use super::namespaces::NAMESPACE_LABELS_MAX;
+use crate::telemetry::usage::namespace_names;
+
+static LOOKUP_COUNTS: LazyLock<Mutex<CountsByNamespace>> = LazyLock::new(Mutex::default);
 static DIRECTORY_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
     LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "directory")]));
 static PUT_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
     LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "put")]));
 
-/// The blocks of one namespace that were looked up.
-struct BlockCounters {
-    hits: Counter,
-    misses: Counter,
+/// The lookups of the first [`NAMESPACE_LABELS_MAX`] namespaces that have any, and of all others together. A deleted
+/// namespace frees its place.
+#[derive(Clone, Default)]
+struct CountsByNamespace {
+    named: BTreeMap<NamespaceId, LookupCounts>,
+    others: Option<LookupCounts>,
+}
+
+#[derive(Clone, Default)]
+struct LookupCounts {
+    hit_blocks: u64,
+    missed_blocks: u64,
+    /// The lookups with a missing block.
+    misses: BTreeMap<MissReason, u64>,
 }
 
 /// The result of a lookup in the directory.
@@ -43,39 +54,55 @@ impl LookupOutcome {
     }
 
     /// Adds the lookup, which began at `started_at`, to the metrics.
-    pub(crate) fn record(&self, cluster: &Cluster, started_at: Instant) {
+    pub(crate) fn record(&self, started_at: Instant) {
         DIRECTORY_LOOKUP_SECONDS.record(started_at.elapsed());
-        let namespace = NAMESPACE_LABELS.value(&self.namespace, || namespace_name(cluster, self.namespace));
 
-        let mut all_counters = BLOCK_COUNTERS.lock();
-        let counters = all_counters.entry(Arc::clone(&namespace)).or_insert_with(|| BlockCounters {
-            hits: block_counter("hit", &namespace),
-            misses: block_counter("miss", &namespace),
-        });
-        counters.hits.increment(self.hit_count as u64);
-        counters.misses.increment(self.miss_count as u64);
-        drop(all_counters);
-
+        let mut all_counts = LOOKUP_COUNTS.lock();
+        let counts = all_counts.of(self.namespace);
+        counts.hit_blocks += self.hit_count as u64;
+        counts.missed_blocks += self.miss_count as u64;
         if let Some(reason) = self.miss_reason {
-            counter!("hearth_lookup_misses_total", "reason" => reason_label(reason), "namespace" => namespace)
-                .increment(1);
+            *counts.misses.entry(reason).or_default() += 1;
         }
     }
 }
 
-fn block_counter(result: &'static str, namespace: &Arc<str>) -> Counter {
-    counter!("hearth_lookup_blocks_total", "result" => result, "namespace" => Arc::clone(namespace))
+impl CountsByNamespace {
+    fn of(&mut self, namespace: NamespaceId) -> &mut LookupCounts {
+        if self.named.len() < NAMESPACE_LABELS_MAX || self.named.contains_key(&namespace) {
+            return self.named.entry(namespace).or_default();
+        }
+        self.others.get_or_insert_default()
+    }
 }
 
-/// Returns the label of a namespace: its name, if this node knows the namespace.
-fn namespace_name(cluster: &Cluster, namespace: NamespaceId) -> String {
-    if namespace == NamespaceId::DEFAULT {
-        return "default".into();
+impl LookupCounts {
+    fn export(&self, namespace: &str) {
+        for (result, blocks) in [("hit", self.hit_blocks), ("miss", self.missed_blocks)] {
+            counter!("hearth_lookup_blocks_total", "result" => result, "namespace" => namespace.to_owned())
+                .absolute(blocks);
+        }
+        for (reason, count) in &self.misses {
+            let labels = [("reason", reason_label(*reason)), ("namespace", namespace.to_owned())];
+            counter!("hearth_lookup_misses_total", &labels).absolute(*count);
+        }
     }
-    let mut specs = cluster.namespaces().into_iter().filter_map(|usage| usage.spec);
-    match specs.find(|spec| spec.namespace_id == namespace.0) {
-        Some(spec) => spec.name,
-        None => OTHER_LABEL.into(),
+}
+
+/// Sets the series of lookups, and forgets the namespaces that were deleted.
+pub(crate) fn export(cluster: &Cluster) {
+    let names = namespace_names(cluster);
+    let mut current = LOOKUP_COUNTS.lock();
+    current.named.retain(|id, _| names.contains_key(&id.0));
+    // Lookups must not wait for the export.
+    let all_counts = current.clone();
+    drop(current);
+
+    for (id, counts) in &all_counts.named {
+        counts.export(&names[&id.0]);
+    }
+    if let Some(counts) = &all_counts.others {
+        counts.export(OTHER_LABEL);
     }
 }
 

@@ -1,8 +1,10 @@
 //! Metrics of a node. The counters of the store, the metadata plane and replication are copied into the exporter when
 //! `/metrics` is read. The submodules record requests while they are served.
 
+pub(crate) mod certificates;
 mod faults;
 pub(crate) mod lookups;
+pub(crate) mod namespaces;
 pub(crate) mod transfers;
 
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use hearth_service_common::MemoryBudget;
 use hearth_service_common::metrics::{latency, set_budget};
 use hearth_store::Store;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
 use self::faults::FaultHistory;
@@ -148,19 +151,10 @@ impl NodeMetrics {
         }
     }
 
-    /// Exports the usage of the memory budgets and of the pin quotas.
+    /// Exports the usage of the memory budgets.
     fn refresh_budgets(&self) {
         for (name, budget) in self.budgets.lock().iter() {
             set_budget(name, budget.used_bytes(), budget.limit_bytes());
-        }
-        for usage in self.cluster.namespaces() {
-            let Some(spec) = usage.spec else { continue };
-            if spec.pin_quota_bytes == 0 {
-                continue;
-            }
-            let label = [("namespace", spec.name)];
-            gauge!("hearth_namespace_pinned_bytes", &label).set(usage.pinned_bytes as f64);
-            gauge!("hearth_namespace_pin_quota_bytes", &label).set(spec.pin_quota_bytes as f64);
         }
     }
 
@@ -216,13 +210,30 @@ impl NodeMetrics {
     }
 }
 
+/// Returns the text of the series that `export` sets. These are the series of objects that come and go, such as
+/// namespaces and callers. The exporter of the process would keep a counter for ever, and a gauge for ten minutes.
+pub(crate) fn render_transient(export: impl FnOnce()) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        describe_transient();
+        export();
+    });
+    recorder.handle().render()
+}
+
+fn describe_transient() {
+    certificates::describe_metrics();
+    lookups::describe_metrics();
+    namespaces::describe_metrics();
+}
+
 /// Registers the descriptions of the metrics.
 pub(crate) fn describe_metrics() {
     metrics_process::Collector::default().describe();
     latency::describe_metrics();
-    lookups::describe_metrics();
     transfers::describe_metrics();
     describe_pool_metrics();
+    describe_transient();
     describe_store();
     describe_cluster();
     describe_replication();
@@ -304,11 +315,6 @@ fn describe_store() {
 
 fn describe_cluster() {
     describe_gauge!(
-        "hearth_namespace_pinned_bytes",
-        "Pinned bytes of a namespace with a pin quota, in the whole cluster"
-    );
-    describe_gauge!("hearth_namespace_pin_quota_bytes", "Pin quota of a namespace, in bytes");
-    describe_gauge!(
         "hearth_raft_pending_entries",
         "Entries in this node's log of a Raft group that it has not applied yet"
     );
@@ -327,10 +333,6 @@ fn describe_cluster() {
         "Memory used by this node's copy of the directory, in bytes; --directory-memory limits it"
     );
     describe_gauge!("hearth_directory_blocks", "Blocks with at least one replica in a directory group");
-    describe_gauge!(
-        "hearth_certificate_expires_seconds",
-        "When the certificate of this node expires, in seconds since 1970"
-    );
     describe_gauge!("hearth_nodes", "Nodes of the cluster, by state");
 }
 

@@ -83,7 +83,8 @@ export class History {
   /** The increase between two samples. Default: over the whole history. */
   increase(counter, from = 0, to = this.last) {
     const values = this.counters[counter];
-    return values ? values[to] - values[from] : 0;
+    // A sum over namespaces falls when one of them is deleted.
+    return values ? Math.max(0, values[to] - values[from]) : 0;
   }
 
   /** The index of the latest sample that is at least `spanMs` older than sample `to`, or else of the first one. */

@@ -73,6 +73,7 @@ export function sections(status, history, rates, nowMs) {
   if (isInUse) cards.push(savings(servedModels));
   else if (!status.not_ready) cards.push(firstSteps(cluster));
   cards.push(overview(cluster, rates), nodes(cluster, rates));
+  if (cluster.namespaces?.largest.some((usage) => usage.name !== "default")) cards.push(tenants(cluster.namespaces));
   if (cluster.progress) cards.push(transfers(cluster));
   cards.push(hitRate(history, nowMs), throughput(history, nowMs));
   if (isInUse) cards.push(capacityCurve(cluster.hit_rates));
@@ -492,6 +493,26 @@ function hitGauge(cachedTokens, computedTokens) {
 function ago(router, atMs) {
   const seconds = (router.now_ms - atMs) / 1000;
   return `${duration(seconds)} ago`;
+}
+
+/** The table of the namespaces that use the most space. */
+function tenants({ largest, count: usedCount, is_partial }) {
+  const columns = [
+    { title: "Namespace", cell: (usage) => name(usage.name) },
+    { title: "Memory", classes: ".number", cell: (usage) => bytes(usage.host_bytes) },
+    { title: "NVMe", classes: ".number", cell: (usage) => bytes(usage.nvme_bytes) },
+    { title: "Hits", classes: ".number.optional", cell: (usage) => bytes(usage.hit_bytes) },
+    { title: "Written", classes: ".number.optional", cell: (usage) => bytes(usage.put_bytes) },
+    { title: "Evicted", classes: ".number.optional", cell: (usage) => bytes(usage.evicted_bytes) },
+    { title: "Displaced others", classes: ".number.optional", cell: (usage) => bytes(usage.displaced_bytes) },
+  ];
+  const notes = ["Hits, writes and evictions count from the start of each node."];
+  if (usedCount > largest.length) notes.push(`These are the ${largest.length} largest namespaces.`);
+  if (is_partial) notes.push("Each storage node contributes only its largest ones; `hearth namespace list` is exact.");
+  return card(
+    { id: "tenants", title: "Tenants", scope: ALL_NODES, note: prose(notes.join(" ")), isWide: true },
+    table({ label: "Namespaces", rows: largest, columns }),
+  );
 }
 
 /** The table of the models, by their number of prompt tokens. */
