@@ -22,6 +22,9 @@ use super::operation::{Operation, Reply};
 
 /// Maximum number of states searched for one key. A search that needs more is unfinished, and the check does not pass.
 const STATES_MAX: u64 = 4_000_000;
+/// Maximum number of comparisons with cached states for one key. With many unanswered operations, each state is compared
+/// with thousands of others, so the limit of states alone allows a search of hours.
+const COMPARISONS_MAX: usize = 500_000_000;
 /// Tolerance for timestamps from the same clock that were rounded to milliseconds in different places.
 const TOLERANCE_MS: u64 = 25;
 const NS_PER_MS: u64 = 1_000_000;
@@ -40,7 +43,7 @@ pub enum Verdict {
         /// The operations that cannot follow the longest valid order found.
         stuck_before: Vec<String>,
     },
-    /// The search for this key reached its limit of states.
+    /// The search for this key reached its limit of states or of comparisons.
     Unfinished {
         /// The key of the object whose operations were checked.
         key: u64,
@@ -152,12 +155,13 @@ impl<'a> SearchEntry<'a> {
 
 /// Searches depth-first for an order of `entries`, the operations on `key` sorted by start time, in which the model gives
 /// every recorded reply. If there is none, the violation lists the operations that cannot follow the longest valid order.
-/// Gives up after [`STATES_MAX`] states.
+/// Gives up after [`STATES_MAX`] states or [`COMPARISONS_MAX`] comparisons.
 fn search(key: u64, entries: &[SearchEntry<'_>]) -> CheckResult {
     let mut order = Order::new(entries);
     let mut path = vec![Step { untried: order.successors(&Model::default()), placed_index: None }];
     let mut deepest = DeadEnd::default();
     let mut states = 0;
+    let mut comparisons = 0;
 
     while let Some(step) = path.last_mut() {
         if order.unplaced_answered_count == 0 {
@@ -178,11 +182,13 @@ fn search(key: u64, entries: &[SearchEntry<'_>]) -> CheckResult {
         };
 
         states += 1;
-        if states > STATES_MAX {
+        if states > STATES_MAX || comparisons > COMPARISONS_MAX {
             return CheckResult { verdict: Verdict::Unfinished { key }, states };
         }
         order.place(successor.index);
-        if order.is_covered(&successor.state) {
+        let similar_states = order.similar_states(&successor.state);
+        comparisons += similar_states.len();
+        if order.is_covered(&successor.state, similar_states) {
             order.unplace(successor.index);
             continue;
         }
@@ -228,7 +234,9 @@ struct Order<'a> {
     placed_count: usize,
     /// Number of operations with a reply that are not in the order yet.
     unplaced_answered_count: usize,
-    /// All entries before this index are in the order.
+    /// The indexes of all operations without a reply. Most of them are never placed.
+    unknown_indexes: Vec<usize>,
+    /// All entries with a reply before this index are in the order.
     first_unplaced: usize,
     /// The states searched before, by the operations with a reply that were in the order and by the object after them.
     searched: HashMap<(OperationSet, Object), Vec<SearchedState>>,
@@ -275,6 +283,7 @@ impl<'a> Order<'a> {
             placed_unknown: OperationSet::new(entries.len()),
             placed_count: 0,
             unplaced_answered_count: entries.iter().filter(|entry| entry.reply.is_some()).count(),
+            unknown_indexes: (0..entries.len()).filter(|index| entries[*index].reply.is_none()).collect(),
             first_unplaced: 0,
             searched: HashMap::new(),
         }
@@ -282,6 +291,11 @@ impl<'a> Order<'a> {
 
     fn is_placed(&self, index: usize) -> bool {
         self.placed_answered.contains(index) || self.placed_unknown.contains(index)
+    }
+
+    /// Whether the operation `index` has a reply and is not in the order yet.
+    fn awaits_placement(&self, index: usize) -> bool {
+        self.entries[index].reply.is_some() && !self.is_placed(index)
     }
 
     /// Returns the indexes of the operations that real time allows to be next in the order. An unplaced operation qualifies
@@ -294,11 +308,14 @@ impl<'a> Order<'a> {
             if entry.began_ns > first_end_ns {
                 break;
             }
-            if !self.is_placed(index) {
+            if self.awaits_placement(index) {
                 first_end_ns = first_end_ns.min(entry.ended_ns);
                 candidates.push(index);
             }
         }
+        let begun =
+            self.unknown_indexes.iter().take_while(|index| self.entries[**index].began_ns <= first_end_ns);
+        candidates.extend(begun.filter(|index| !self.is_placed(**index)));
         candidates
     }
 
@@ -327,9 +344,8 @@ impl<'a> Order<'a> {
         if entry.reply.is_some() {
             return false;
         }
-        for earlier_index in self.first_unplaced..index {
-            let earlier = &self.entries[earlier_index];
-            let is_identical = earlier.reply.is_none() && earlier.record.operation == entry.record.operation;
+        for &earlier_index in self.unknown_indexes.iter().take_while(|earlier| **earlier < index) {
+            let is_identical = self.entries[earlier_index].record.operation == entry.record.operation;
             if is_identical && !self.is_placed(earlier_index) {
                 return true;
             }
@@ -348,7 +364,7 @@ impl<'a> Order<'a> {
         }
         self.placed_count += 1;
 
-        while self.first_unplaced < self.entries.len() && self.is_placed(self.first_unplaced) {
+        while self.first_unplaced < self.entries.len() && !self.awaits_placement(self.first_unplaced) {
             self.first_unplaced += 1;
         }
     }
@@ -359,20 +375,24 @@ impl<'a> Order<'a> {
         if self.entries[index].reply.is_some() {
             self.placed_answered.remove(index);
             self.unplaced_answered_count += 1;
+            self.first_unplaced = self.first_unplaced.min(index);
         } else {
             self.placed_unknown.remove(index);
         }
         self.placed_count -= 1;
-        self.first_unplaced = self.first_unplaced.min(index);
+    }
+
+    /// Returns the searched states with the same object as `state`, and with the same placed operations with a reply.
+    fn similar_states(&self, state: &Model) -> &[SearchedState] {
+        self.searched.get(&self.cache_key(state)).map_or(&[], Vec::as_slice)
     }
 
     /// Whether the search can skip `state`, because it has already searched a state that allows at least the same
     /// continuations.
     ///
-    /// Such a state has the same object and the same placed operations with a reply. Its placed operations without a
-    /// reply are a subset of the current ones, and its time bounds are at least as wide.
-    fn is_covered(&self, state: &Model) -> bool {
-        let Some(similar_states) = self.searched.get(&self.cache_key(state)) else { return false };
+    /// Such a state is among the `similar_states`. Its placed operations without a reply are a subset of the current ones,
+    /// and its time bounds are at least as wide.
+    fn is_covered(&self, state: &Model, similar_states: &[SearchedState]) -> bool {
         similar_states.iter().any(|searched| {
             searched.placed_unknown.is_subset_of(&self.placed_unknown) && searched.lease.covers(&state.lease)
         })
