@@ -7,6 +7,8 @@ mod cache;
 mod hearth;
 mod hints;
 mod lru;
+#[cfg(test)]
+mod shares;
 pub(crate) mod trace;
 
 use std::time::Duration;

@@ -121,7 +121,7 @@ impl PoolComparison {
 
         let mut requests = Vec::new();
         for &index in &served_indexes {
-            requests.push(SimulatedRequest { home: 0, blocks: scenario.requests[index].blocks.clone() });
+            requests.push(SimulatedRequest { home: 0, ..scenario.requests[index].clone() });
         }
         let mut single_node = Scenario {
             capacity_blocks: vec![capacity_blocks],

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
 use hearth_pool::simulation::{ClusterEvent, RequestOutcome, Scenario, SimulatedRequest};
+use hearth_proto::NamespaceId;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
 
 use super::ideal::{IdealCache, count_requests_using};
@@ -217,7 +218,11 @@ impl ScenarioPlan {
         let mut requests = Vec::new();
         for turn in &workload.requests {
             let home = kind.home_of(turn.session);
-            requests.push(SimulatedRequest { home, blocks: turn.blocks.clone() });
+            requests.push(SimulatedRequest {
+                home,
+                namespace: NamespaceId::DEFAULT,
+                blocks: turn.blocks.clone(),
+            });
         }
 
         // The ideal cache is full at the request `filled_at`. At `written_at` it has had all its turnovers.

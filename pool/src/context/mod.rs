@@ -3,12 +3,13 @@
 mod arrivals;
 mod plan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::assignment::NodeReplica;
+use hearth_proto::limits::LIVE_BLOCK_MS;
 use hearth_proto::{BlockId, CopyPurpose, NamespaceId, NodeId, Priority, is_only_voter, planted_bug, v1};
 use hearth_store::{EvictionReason, RankedBlock, Store};
 use parking_lot::Mutex;
@@ -66,6 +67,8 @@ pub(crate) struct NodeContext<H> {
     pub(crate) arrivals: Mutex<Arrivals>,
     /// The quotas that the store has, in bytes.
     pub(crate) quotas: Mutex<BTreeMap<NamespaceId, u64>>,
+    /// The namespaces that were below their fair shares at the coordinator's last answer. A leaf lock.
+    pub(crate) below_share: Mutex<BTreeSet<NamespaceId>>,
     /// The origin of the times that [`crate::policy`] receives, which has no clock.
     pub(crate) started_at: Instant,
     plan: Mutex<Arc<ReplicationPlan>>,
@@ -110,6 +113,7 @@ impl<H: Host> NodeContext<H> {
             counters: Arc::default(),
             arrivals: Mutex::default(),
             quotas: Mutex::default(),
+            below_share: Mutex::default(),
             started_at: Instant::now(),
             plan: Mutex::default(),
             member: Mutex::new(MemberState { member, known_put_bytes }),
@@ -187,10 +191,18 @@ impl<H: Host> NodeContext<H> {
         self.directory_full_at.lock().is_some_and(|at| at.elapsed() < DIRECTORY_FULL_TIME)
     }
 
+    /// Returns the rank by which a block of `namespace` is compared with the victims of nodes. Unlike the block's own
+    /// `rank`, it says whether the namespace's fair share protects the block (INV-TENANT).
+    pub(crate) fn pool_rank(&self, namespace: NamespaceId, rank: v1::BlockRank) -> v1::BlockRank {
+        let is_recent = rank.queue() != v1::EvictionQueue::Demoted && rank.idle_ms < LIVE_BLOCK_MS;
+        let is_live = is_recent || rank.retention().priority > Priority::DEFAULT;
+        v1::BlockRank { is_protected: is_live && self.below_share.lock().contains(&namespace), ..rank }
+    }
+
     /// Returns the rank of the block that the store would evict next; `None` if it can evict none. This waits for
     /// evictions in progress, so the result is also cached for callers that must not wait.
     pub(crate) fn lowest_rank(&self) -> Option<v1::BlockRank> {
-        let lowest = self.store.next_victim().map(|victim| victim.rank);
+        let lowest = self.store.next_victim().map(|victim| self.pool_rank(victim.id.namespace, victim.rank));
         *self.known_lowest.lock() = lowest.map(|rank| KnownLowest { rank, at: Instant::now() });
         lowest
     }

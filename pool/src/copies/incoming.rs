@@ -152,8 +152,9 @@ impl<H: Host> IncomingCopies<H> {
             return Ok(());
         }
 
+        let rank = self.node.pool_rank(copy.id.namespace, copy.rank);
         match self.node.recent_lowest_rank() {
-            Some(victim) if is_outranked(&copy.rank, &victim) => Err(BlockStatus::Outranked),
+            Some(victim) if is_outranked(&rank, &victim) => Err(BlockStatus::Outranked),
             _ => Ok(()),
         }
     }

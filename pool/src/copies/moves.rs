@@ -289,10 +289,10 @@ impl<H: Host> Moves<H> {
             (is_unwritten || member.moves_victims_to(target)) && self.may_move_to(target, block, replicas)
         };
         let is_previous = |target: &v1::NodeSpace| previous_target == Some(NodeId(target.node_id));
-        let target = match member.target_for(&block.rank, |target| is_previous(target) && is_allowed(target))
-        {
+        let rank = self.node.pool_rank(block.id.namespace, block.rank);
+        let target = match member.target_for(&rank, |target| is_previous(target) && is_allowed(target)) {
             Some(target) => target,
-            None => member.target_for(&block.rank, is_allowed)?,
+            None => member.target_for(&rank, is_allowed)?,
         };
 
         let ack = if target.is_durable { AckLevel::Durable } else { AckLevel::Host };

@@ -1,4 +1,5 @@
-//! Reports of this node's space to the coordinator, whose answers contain the targets and the quotas of namespaces.
+//! Reports of this node's space to the coordinator, whose answers contain the targets, the quotas of namespaces, and what
+//! the other nodes store of each namespace.
 //!
 //! Without a coordinator the node keeps its last quotas. It keeps its targets for a few seconds, which covers an election,
 //! and then moves nothing, because the directory could not list a move.
@@ -8,14 +9,14 @@ use std::sync::Arc;
 
 use hearth_proto::{NamespaceId, v1};
 use parking_lot::Mutex;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::context::NodeContext;
 use crate::copies::moves::Moves;
 use crate::host::Host;
 use crate::node::hit_rates::HitRates;
 use crate::node::usage::PoolUsage;
-use crate::policy::{PoolCoordinator, REPORT_INTERVAL};
+use crate::policy::{PoolCoordinator, REPORT_INTERVAL, REPORT_LIFETIME};
 use crate::transfer::Transfers;
 
 /// Sends the reports of this node, and answers those of all nodes while it is the coordinator.
@@ -26,6 +27,8 @@ pub struct SpaceReports<H> {
     usage: Arc<PoolUsage<H>>,
     hit_rates: Arc<HitRates<H>>,
     coordinator: Mutex<PoolCoordinator>,
+    /// When the store last received the bytes of namespaces on other nodes.
+    remote_bytes_set_at: Mutex<Instant>,
 }
 
 impl<H: Host> SpaceReports<H> {
@@ -36,7 +39,8 @@ impl<H: Host> SpaceReports<H> {
         usage: Arc<PoolUsage<H>>,
         hit_rates: Arc<HitRates<H>>,
     ) -> Self {
-        Self { node, transfers, moves, usage, hit_rates, coordinator: Mutex::default() }
+        let remote_bytes_set_at = Mutex::new(node.started_at);
+        Self { node, transfers, moves, usage, hit_rates, coordinator: Mutex::default(), remote_bytes_set_at }
     }
 
     /// Handles the report of a node while this node is the coordinator. The answer has the targets for that node's moves,
@@ -66,7 +70,7 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Builds the report to the coordinator: this node's space, its usage by each namespace with a quota, the nodes
+    /// Builds the report to the coordinator: this node's space, its usage by namespaces, the nodes
     /// that it cannot reach, and a sample of its traffic.
     fn build_report(&self) -> v1::ReportSpaceRequest {
         let moved_bytes = self.node.arrivals.lock().recently_moved_bytes();
@@ -76,7 +80,14 @@ impl<H: Host> SpaceReports<H> {
             let incoming_bytes = moved_bytes.get(&id).copied().unwrap_or(0);
             namespaces.push(v1::NamespaceSpace { incoming_bytes, ..self.node.store.namespace_space(id) });
         }
+        let mut stored = Vec::new();
+        if self.shares_capacity() {
+            for (id, bytes) in self.node.store.namespace_bytes() {
+                stored.push(v1::NamespaceBytes { namespace_id: id.0, bytes });
+            }
+        }
         v1::ReportSpaceRequest {
+            stored,
             space: Some(self.node_space()),
             namespaces,
             unreachable_node_ids: self.transfers.unreachable_node_ids(),
@@ -129,13 +140,34 @@ impl<H: Host> SpaceReports<H> {
     /// and the hit rates. Also updates the statistics of evictions, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
         // The victims of a cold node leave the cache.
-        let targets =
-            if self.node.config.is_pooled && !self.node.config.is_cold { answer.targets } else { Vec::new() };
+        let targets = if self.shares_capacity() { answer.targets } else { Vec::new() };
         self.node.with_member(|member, _, now| member.set_targets(targets, now));
         self.usage.record_evictions();
         self.usage.record_writes();
         self.apply_shares(&answer.shares);
+        if self.shares_capacity() {
+            self.apply_remote_bytes(&answer.stored_elsewhere);
+        }
+        let below_share = self.node.store.namespaces_below_share();
+        *self.node.below_share.lock() = below_share;
         self.hit_rates.set_curve(answer.hit_rates);
+    }
+
+    /// Whether the last tier of this node forms one cache with those of the others. A cold node is a tier of its own.
+    fn shares_capacity(&self) -> bool {
+        self.node.config.is_pooled && !self.node.config.is_cold
+    }
+
+    /// Passes the bytes of each namespace on other nodes to the store. Like the targets, the previous values outlast empty
+    /// answers for [`REPORT_LIFETIME`], which covers an election. The fair shares then apply to this node alone.
+    fn apply_remote_bytes(&self, stored_elsewhere: &[v1::NamespaceBytes]) {
+        if stored_elsewhere.is_empty() && self.remote_bytes_set_at.lock().elapsed() < REPORT_LIFETIME {
+            return;
+        }
+        *self.remote_bytes_set_at.lock() = Instant::now();
+        let remote_bytes =
+            stored_elsewhere.iter().map(|stored| (NamespaceId(stored.namespace_id), stored.bytes));
+        self.node.store.set_remote_bytes(remote_bytes.collect());
     }
 
     /// Sets the quotas of the store to this node's `shares` of the cluster-wide quotas. A namespace that is missing in

@@ -29,6 +29,9 @@ pub struct PoolCoordinator {
     reports: BTreeMap<u64, SpaceReport>,
     /// The shares of each node in the quotas of namespaces.
     shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
+    /// The bytes of each namespace in all `reports`. The sums are wide enough for any reports, so that each report can be
+    /// subtracted again.
+    pool_bytes: BTreeMap<u32, u128>,
     /// The nodes that accept blocks, the best target first.
     ranking: Vec<u64>,
     /// The cold nodes that accept blocks. They are not in the ranking.
@@ -44,12 +47,14 @@ pub struct PoolCoordinator {
 struct SpaceReport {
     space: NodeSpace,
     namespaces: BTreeMap<u32, NamespaceUsage>,
+    stored: Vec<v1::NamespaceBytes>,
     received_at: Duration,
 }
 
 impl PoolCoordinator {
     /// Records a node's report of its space. The response has the nodes to which the reporting node may move blocks,
-    /// and its share in the quota of each namespace. `quotas` are the namespaces that have a quota.
+    /// its share in the quota of each namespace, and what the other nodes store. `quotas` are the namespaces that have a
+    /// quota.
     pub fn report(
         &mut self,
         request: v1::ReportSpaceRequest,
@@ -63,11 +68,12 @@ impl PoolCoordinator {
             .into_iter()
             .map(|space| (space.namespace_id, NamespaceUsage::new(space)))
             .collect();
-        let previous_report =
-            self.reports.insert(node_id, SpaceReport { space, namespaces, received_at: now });
+        let previous_report = self.remove_report(node_id);
+        let stored_elsewhere = self.list_pool_bytes();
+        self.insert_report(SpaceReport { space, namespaces, stored: request.stored, received_at: now });
 
         if self.is_view_outdated(now) {
-            self.reports.retain(|_, report| now.saturating_sub(report.received_at) < REPORT_LIFETIME);
+            self.remove_expired_reports(now);
             self.divide_quotas(quotas);
             self.rank_nodes();
             self.computed_at = now;
@@ -83,7 +89,40 @@ impl PoolCoordinator {
         };
         let targets = self.targets(&caller);
         let shares = self.answer_shares(node_id);
-        v1::ReportSpaceResponse { targets, shares, hit_rates: None }
+        v1::ReportSpaceResponse { targets, shares, hit_rates: None, stored_elsewhere }
+    }
+
+    fn insert_report(&mut self, report: SpaceReport) {
+        for stored in &report.stored {
+            *self.pool_bytes.entry(stored.namespace_id).or_default() += u128::from(stored.bytes);
+        }
+        self.reports.insert(report.space.node_id, report);
+    }
+
+    fn remove_report(&mut self, node_id: u64) -> Option<SpaceReport> {
+        let report = self.reports.remove(&node_id)?;
+        for stored in &report.stored {
+            *self.pool_bytes.entry(stored.namespace_id).or_default() -= u128::from(stored.bytes);
+        }
+        self.pool_bytes.retain(|_, bytes| *bytes > 0);
+        Some(report)
+    }
+
+    fn remove_expired_reports(&mut self, now: Duration) {
+        let expired = self.reports.iter().filter(|(_, report)| report.received_at + REPORT_LIFETIME <= now);
+        let node_ids: Vec<u64> = expired.map(|(id, _)| *id).collect();
+        for node_id in node_ids {
+            self.remove_report(node_id);
+        }
+    }
+
+    /// Returns the bytes of each namespace in all reports.
+    fn list_pool_bytes(&self) -> Vec<v1::NamespaceBytes> {
+        let mut list = Vec::new();
+        for (&namespace_id, &bytes) in &self.pool_bytes {
+            list.push(v1::NamespaceBytes { namespace_id, bytes: u64::try_from(bytes).unwrap_or(u64::MAX) });
+        }
+        list
     }
 
     /// Whether the ranking of the nodes and their shares of quotas have to be computed again. In a small cluster that
@@ -339,6 +378,26 @@ mod tests {
         let quotas = [v1::NamespaceSpec { quota_bytes: total_bytes, ..Default::default() }];
         let request = v1::ReportSpaceRequest { space: Some(node(3, 0, 0)), ..Default::default() };
         assert_eq!(nodes.coordinator.report(request, &quotas, nodes.now).shares, []);
+    }
+
+    #[test]
+    fn a_node_learns_what_the_other_nodes_store_of_each_namespace() {
+        let mut coordinator = PoolCoordinator::default();
+        let mut report = |node_id, stored: &[(u32, u64)], at_s| -> Vec<(u32, u64)> {
+            let stored =
+                stored.iter().map(|&(namespace_id, bytes)| v1::NamespaceBytes { namespace_id, bytes });
+            let space = Some(node(node_id, 0, 0));
+            let request = v1::ReportSpaceRequest { space, stored: stored.collect(), ..Default::default() };
+            let answer = coordinator.report(request, &[], Duration::from_secs(at_s));
+            answer.stored_elsewhere.iter().map(|stored| (stored.namespace_id, stored.bytes)).collect()
+        };
+        assert_eq!(report(1, &[(7, 100), (8, u64::MAX)], 0), []);
+        assert_eq!(report(2, &[(7, 20), (8, 5)], 0), [(7, 100), (8, u64::MAX)]);
+        assert_eq!(report(3, &[], 0), [(7, 120), (8, u64::MAX)]);
+        assert_eq!(report(1, &[(7, 100)], 1), [(7, 20), (8, 5)]);
+        assert_eq!(report(2, &[(7, 20)], 1), [(7, 100)], "namespace 8 was deleted");
+        report(2, &[(7, 20)], 9);
+        assert_eq!(report(3, &[], 9), [(7, 20)], "node 1 is silent");
     }
 
     #[test]

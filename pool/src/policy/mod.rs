@@ -37,6 +37,7 @@ mod summary;
 pub use coordinator::{PoolCoordinator, TARGETS_MAX};
 pub use decaying_sum::DecayingSum;
 pub(crate) use decaying_sum::remaining_weight;
+pub(crate) use member::REPORT_LIFETIME;
 pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, would_accept};
 pub use placement::PutContext;
 pub use rank::{is_clearly_below, is_outranked};

@@ -13,7 +13,7 @@ const OLDER_MS_MIN: u64 = 500;
 /// Whether `victim`, the block that another node evicts next, is clearly less valuable than `block`. Only then is it worth
 /// moving `block` to that node in place of `victim`.
 pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
-    // Priority and demotion take precedence over age, as they do within one store.
+    // Fair shares, priority and demotion take precedence over age, as they do within one store.
     if class(victim) != class(block) {
         return class(victim) < class(block);
     }
@@ -42,6 +42,7 @@ pub(crate) struct EvictionOrder {
 /// The parts of a rank that take precedence over any age. A block of a lower class is evicted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankClass {
+    is_protected: bool,
     priority: u32,
     is_above_demoted: bool,
 }
@@ -51,7 +52,11 @@ pub(crate) fn eviction_order(rank: &BlockRank) -> EvictionOrder {
 }
 
 fn class(rank: &BlockRank) -> RankClass {
-    RankClass { priority: rank.priority, is_above_demoted: rank.queue() != EvictionQueue::Demoted }
+    RankClass {
+        is_protected: rank.is_protected,
+        priority: rank.priority,
+        is_above_demoted: rank.queue() != EvictionQueue::Demoted,
+    }
 }
 
 #[cfg(test)]
@@ -77,6 +82,14 @@ pub(crate) mod tests {
         ] {
             assert_eq!(is_clearly_below(&victim, &block), is_below, "{victim:?} for {block:?}");
         }
+    }
+
+    #[test]
+    fn a_protected_block_outranks_every_other() {
+        let protected = BlockRank { is_protected: true, ..idle(900) };
+        let raised = BlockRank { priority: 100, ..idle(1) };
+        assert!(is_outranked(&raised, &protected) && !is_outranked(&protected, &raised));
+        assert!(is_clearly_below(&raised, &protected) && !is_clearly_below(&protected, &raised));
     }
 
     #[test]

@@ -49,9 +49,10 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
 async fn run_request(world: &World, request: &SimulatedRequest, trace: TraceParent) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
     let home_id = home.host().id;
-    let chain: Vec<BlockId> = request.blocks.iter().map(|number| block_id(*number)).collect();
+    let chain: Vec<BlockId> =
+        request.blocks.iter().map(|number| block_id(request.namespace, *number)).collect();
     let locations = look_up(world, &home, &chain, trace).await;
-    let space_bytes = home.put_space_bytes(NamespaceId::DEFAULT);
+    let space_bytes = home.put_space_bytes(request.namespace);
 
     let stored_count = locations.iter().take_while(|nodes| !nodes.is_empty()).count();
     let reads = chain[..stored_count]
@@ -110,7 +111,9 @@ async fn look_up(
         state.removed.remove(id);
     }
     let keys: Vec<BlockKey> = chain.iter().map(|id| id.key).collect();
-    home.record_lookup(NamespaceId::DEFAULT, &keys, &blocks, Some(trace));
+    if let Some(first) = chain.first() {
+        home.record_lookup(first.namespace, &keys, &blocks, Some(trace));
+    }
     tokio::time::sleep(LATENCY).await;
     locations
 }
@@ -171,7 +174,8 @@ async fn plan_puts(
 
     // Other nodes take their parts from the end of the chain.
     let mut end = puts.len();
-    for part in home.overflow(NamespaceId::DEFAULT, puts.len() as u64, PAYLOAD_BYTES as u64, Some(trace)) {
+    let namespace = chain[first_depth].namespace;
+    for part in home.overflow(namespace, puts.len() as u64, PAYLOAD_BYTES as u64, Some(trace)) {
         let start = end.saturating_sub(part.bytes as usize / PAYLOAD_BYTES);
         for put in &mut puts[start..end] {
             put.target = NodeId(part.node_id);
@@ -225,12 +229,12 @@ fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> 
 
 /// Returns the id of the block with this number. The number is mixed, so that the bits of the key are as well distributed
 /// as those of a real hash.
-fn block_id(number: u32) -> BlockId {
+fn block_id(namespace: NamespaceId, number: u32) -> BlockId {
     let mut key = [0; 32];
     let mut word = u64::from(number);
     for bytes in key.chunks_mut(8) {
         word = (word ^ (word >> 29)).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         bytes.copy_from_slice(&word.to_be_bytes());
     }
-    BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) }
+    BlockId { namespace, key: BlockKey(key) }
 }

@@ -18,6 +18,8 @@ mod world;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearth_proto::NamespaceId;
+
 pub use self::seeded::simulate_seed;
 use self::world::World;
 
@@ -26,6 +28,8 @@ use self::world::World;
 pub struct SimulatedRequest {
     /// The index of the engine's own node. The request is skipped if that node does not run.
     pub home: usize,
+    /// The namespace of the engine.
+    pub namespace: NamespaceId,
     /// The numbers of the blocks of its chain.
     pub blocks: Vec<u32>,
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hearth_proto::NamespaceId;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -69,7 +70,11 @@ fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<Simulated
         let end_block = next_block + rng.random_range(1..=6);
         blocks.extend(next_block..end_block);
         next_block = end_block;
-        requests.push(SimulatedRequest { home: session % writer_count, blocks: blocks.clone() });
+        requests.push(SimulatedRequest {
+            home: session % writer_count,
+            namespace: NamespaceId::DEFAULT,
+            blocks: blocks.clone(),
+        });
     }
     requests
 }

@@ -44,6 +44,7 @@ impl BlockRank {
             idle_ms,
             retention_ms: retention.duration_ms,
             age_ms: 0,
+            is_protected: false,
         }
     }
 

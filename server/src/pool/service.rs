@@ -53,6 +53,7 @@ impl v1::pool_server::Pool for PoolService {
         let caller = self.check_caller(&report.cluster_id, space.node_id, 0)?;
         space.zone = caller.zone;
         report.namespaces.truncate(REPORT_ENTRIES_MAX);
+        report.stored.truncate(REPORT_ENTRIES_MAX);
         report.unreachable_node_ids.truncate(REPORT_ENTRIES_MAX);
 
         let pool = Arc::clone(&self.pool);

@@ -1,5 +1,6 @@
 //! The information that the eviction queues need about their candidates.
 
+use hearth_proto::NamespaceId;
 use hearth_proto::v1::{BlockRank, EvictionQueue};
 
 use super::{QueueKind, QueuePosition, Tick};
@@ -12,6 +13,8 @@ use crate::eviction::PriorityLevel;
 pub(crate) struct BlockValue {
     pub(crate) level: PriorityLevel,
     pub(crate) queue_position: QueuePosition,
+    /// The owner of the block, whose share may protect it.
+    pub(crate) namespace: NamespaceId,
 }
 
 impl From<QueueKind> for EvictionQueue {

@@ -1,9 +1,8 @@
 //! The time of a use, and the place of a block in the eviction queues.
 
-use super::QueueKind;
+use hearth_proto::limits::LIVE_BLOCK_MS;
 
-/// Time after its last use for which a block is *live*, in microseconds. An hour covers the pauses of agent sessions.
-const HORIZON_US: u64 = 3_600_000_000;
+use super::QueueKind;
 
 /// A time in units of 2^16 microseconds, about 66 ms.
 ///
@@ -56,7 +55,7 @@ impl QueuePosition {
     pub(crate) fn live_until_us(self) -> u64 {
         match self.queue {
             QueueKind::Demoted => 0,
-            QueueKind::Normal => self.queued_at.begin_us() + HORIZON_US,
+            QueueKind::Normal => self.queued_at.begin_us() + LIVE_BLOCK_MS * 1_000,
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::recency::RecencyQueue;
-use super::{EvictionCandidates, QueueKind, QueuePosition, Tick};
+use super::{CandidateState, EvictionCandidates, QueueKind, QueuePosition, Tick};
 use crate::eviction::{EffectivePriority, PriorityLevel};
 
 /// The candidates of one tier.
@@ -70,6 +70,11 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.take(priority.level, candidate, queue_position);
     }
 
+    /// The earliest time at which the priority of a candidate is to end.
+    pub(crate) fn next_expiry_us(&self) -> Option<u64> {
+        self.expiries.first().map(|(at_us, _)| *at_us)
+    }
+
     /// Returns a candidate whose priority was to end by `now_us` when it was inserted. The caller removes the candidate,
     /// and inserts it with its current priority.
     pub(crate) fn next_expired(&self, now_us: u64) -> Option<H> {
@@ -108,12 +113,21 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         }
     }
 
-    /// Returns the earliest last use of the candidates whose priority is not above the default.
-    pub(crate) fn oldest_use(&mut self, now: Tick, candidates: &impl EvictionCandidates<H>) -> Option<Tick> {
+    /// Returns the state of the oldest evictable candidate in each queue whose priority is not above the default.
+    pub(crate) fn oldest_unraised(
+        &mut self,
+        now: Tick,
+        candidates: &impl EvictionCandidates<H>,
+    ) -> Vec<CandidateState> {
         let unraised = self.queues.range(..QueueKey::first_of(PriorityLevel::DEFAULT.next()));
         let keys: Vec<QueueKey> = unraised.map(|(key, _)| *key).collect();
-        let fronts = keys.into_iter().filter_map(|key| self.settle(key, now, candidates));
-        fronts.map(|candidate| candidates.state(candidate).used_at).min()
+        let mut oldest = Vec::new();
+        for key in keys {
+            if let Some(candidate) = self.settle(key, now, candidates) {
+                oldest.push(candidates.state(candidate));
+            }
+        }
+        oldest
     }
 
     /// Returns the oldest candidate of the queue `key` that can be evicted, and requeues the candidates before it.

@@ -3,17 +3,20 @@
 //! The last tier is NVMe, or the arena of a store without disks. The caller decides what moves where, and passes changed
 //! ranks on to the copies on other nodes.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::time::Duration;
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockId, BlockKind, Generation, NamespaceId, TraceParent, v1};
+use parking_lot::MutexGuard;
 
 use super::Store;
 use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueueKind, Tick};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica, SHARDS};
 use crate::sync::Clock;
 use crate::tiers::Core;
+use crate::tiers::evictor::Evictor;
 use crate::tiers::nvme::WriteBudget;
 use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::WriterMessage;
@@ -198,7 +201,8 @@ impl Store {
     }
 
     /// Returns for how long the oldest block of the last tier has been unused, among the blocks whose priority is not
-    /// above the default. Unlike the age of the next victim, this changes slowly. Zero if there is no such block.
+    /// above the default and whose namespace is not protected by its share. Unlike the age of the next victim, this
+    /// changes slowly. Zero if there is no such block.
     pub fn eviction_age(&self) -> Duration {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -240,10 +244,7 @@ impl Store {
     pub fn namespace_space(&self, id: NamespaceId) -> v1::NamespaceSpace {
         let core = &**self.core();
         let now_us = core.clock.now_us();
-        let mut evictor = match &core.nvme {
-            Some(nvme) => nvme.evictor.lock(),
-            None => core.host_evictor.lock(),
-        };
+        let mut evictor = core.lock_last_evictor();
         let victim = match &core.nvme {
             Some(nvme) => evictor.next_in_namespace(id, now_us, &NvmeCandidates { core, nvme, now_us }),
             None => evictor.next_in_namespace(id, now_us, &HostCandidates { core, now_us }),
@@ -253,6 +254,29 @@ impl Store {
             used_bytes: evictor.charged_bytes(id),
             lowest: victim.map(|victim| core.index.shard_of(victim).entry(victim).rank(now_us)),
             incoming_bytes: 0,
+        }
+    }
+
+    /// Returns the bytes of each namespace that has blocks in the last tier, as they count for quotas and shares.
+    pub fn namespace_bytes(&self) -> BTreeMap<NamespaceId, u64> {
+        self.core().lock_last_evictor().used_bytes()
+    }
+
+    /// Replaces the bytes that each namespace has on the other nodes of the pool. They count for its share of the last
+    /// tier, so that a namespace is not evicted here for being large if it is small in the pool.
+    pub fn set_remote_bytes(&self, remote_bytes: BTreeMap<NamespaceId, u64>) {
+        self.core().lock_last_evictor().set_remote_bytes(remote_bytes);
+    }
+
+    /// Returns the namespaces that have blocks in the pool, but less than their fair share. The last tier evicts their
+    /// live blocks only if it can evict no others.
+    pub fn namespaces_below_share(&self) -> BTreeSet<NamespaceId> {
+        let core = &**self.core();
+        let now_us = core.clock.now_us();
+        let mut evictor = core.lock_last_evictor();
+        match &core.nvme {
+            Some(nvme) => evictor.namespaces_below_share(now_us, &NvmeCandidates { core, nvme, now_us }),
+            None => evictor.namespaces_below_share(now_us, &HostCandidates { core, now_us }),
         }
     }
 
@@ -358,7 +382,7 @@ impl Store {
 
     /// Limits the writes to NVMe to `bytes_per_day`. Call it once, before the first put. A burst may use the budget of an
     /// hour, but at most an eighth of the tier. New blocks beyond the budget wait in memory. Durable puts and pinned
-    /// blocks are always written, and are charged to the budget too.
+    /// blocks are always written, and are charged to the budget too. A scarce budget is divided equally among namespaces.
     pub fn set_write_budget(&self, bytes_per_day: u64) {
         if let Some(nvme) = &self.core().nvme {
             let now_us = self.core().clock.now_us();
@@ -465,6 +489,13 @@ impl Core {
         self.counters.evicted_idle_ms.add(idle_ms);
         self.counters.full_bytes.set(self.last_tier_used_bytes());
         self.counters.full_at_us.set(now_us);
+    }
+
+    fn lock_last_evictor(&self) -> MutexGuard<'_, Evictor> {
+        match &self.nvme {
+            Some(nvme) => nvme.evictor.lock(),
+            None => self.host_evictor.lock(),
+        }
     }
 
     fn last_tier_used_bytes(&self) -> u64 {

@@ -178,8 +178,8 @@ impl PutRequest {
 
         if let Some(budget) = &mut *nvme.budget.lock() {
             let is_allowed = match self.kind {
-                BlockKind::Segment => budget.allows_write(self.now_us),
-                _ => budget.allows_snapshot(self.now_us),
+                BlockKind::Segment => budget.allows_write(self.id.namespace, self.now_us),
+                _ => budget.allows_snapshot(self.id.namespace, self.now_us),
             };
             if !is_allowed {
                 budget.defer(self.id, order);

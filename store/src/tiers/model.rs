@@ -29,7 +29,7 @@ const SECTORS: u32 = 1;
 /// Blocks are identified by small numbers: the model allocates an entry for each number up to the highest
 /// one. Equal calls have equal results.
 pub struct TierModel {
-    evictor: Evictor,
+    pub(super) evictor: Evictor,
     space: Mutex<SpaceMap>,
     capacity_bytes: u64,
     entries: RefCell<Vec<Option<IndexEntry>>>,
@@ -83,6 +83,18 @@ impl TierModel {
     ///
     /// *Units*: `now_us` counts from the creation of the tier and never decreases.
     pub fn insert(&mut self, block: u32, depth: u32, retention: Retention, now_us: u64) {
+        self.insert_in(NamespaceId::DEFAULT, block, depth, retention, now_us);
+    }
+
+    /// Like [`Self::insert`], for a block of any namespace. All namespaces share the numbers of blocks.
+    pub fn insert_in(
+        &mut self,
+        namespace: NamespaceId,
+        block: u32,
+        depth: u32,
+        retention: Retention,
+        now_us: u64,
+    ) {
         assert!(!self.contains(block), "the block is not in the tier");
         let now_us = Clock::OPENED_US + now_us;
         let sector = self.allocate(now_us);
@@ -90,7 +102,7 @@ impl TierModel {
         let retention = BlockRetention::new(retention, depth, now_us);
         let queue_position = QueuePosition { queue: QueueKind::Normal, queued_at: Tick::from_us(now_us) };
         let mut entry = IndexEntry::new(&NewBlock {
-            id: BlockId { namespace: NamespaceId(0), key: BlockKey([0; 32]) },
+            id: BlockId { namespace, key: BlockKey([0; 32]) },
             generation: Generation(0),
             payload_len: NonZeroU32::MIN,
             crc32: 0,

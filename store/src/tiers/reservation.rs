@@ -7,11 +7,12 @@
 use std::time::Instant;
 
 use super::Core;
+use super::evictor::{Evictor, WindowCost};
 use super::victims::{HostCandidates, block_value};
 use crate::arena::SlotMut;
 use crate::arena::space::record_sectors;
 use crate::error::ReserveError;
-use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};
+use crate::eviction::{EntryHandle, EvictionGoal};
 use crate::index::{LocalTier, LockMode, NvmeReplica};
 
 /// How often a call evicts blocks and loses the space to another call, before it waits in the queue.
@@ -20,8 +21,8 @@ const EVICTION_ATTEMPTS_MAX: usize = 16;
 /// What it costs to drain a record of the arena. The window whose most costly record has the lowest cost is reserved.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum DrainCost {
-    /// The eviction of a block with this value.
-    Eviction(BlockValue),
+    /// The eviction of a block.
+    Eviction(WindowCost),
     /// The wait for a put, a read or a write that uses the record. That may take longer than the end of a lease.
     Transfer,
 }
@@ -133,7 +134,7 @@ impl Core {
     fn drain_window_for(&self, payload_len: usize, sectors: u32) -> Option<SlotMut> {
         let mut evictor = self.host_evictor.lock();
         let now_us = self.clock.now_us();
-        for block in self.reserve_window(sectors)? {
+        for block in self.reserve_window(&evictor, sectors, now_us)? {
             // A block that is being written leaves with a later attempt. Leased slots become free with the last lease.
             let shard = self.index.shard_of(block);
             drop(self.evict_host(&mut evictor, shard, block, EvictionGoal::Window, now_us));
@@ -147,10 +148,11 @@ impl Core {
     /// has another length.
     ///
     /// The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
-    fn reserve_window(&self, sectors: u32) -> Option<Vec<EntryHandle>> {
+    fn reserve_window(&self, evictor: &Evictor, sectors: u32, now_us: u64) -> Option<Vec<EntryHandle>> {
         let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {
-            let window = space.cheapest_window(sectors, None, |owner| self.drain_cost(owner))?;
+            let window =
+                space.cheapest_window(sectors, None, |owner| self.drain_cost(evictor, owner, now_us))?;
             space.reserve(window.start, sectors);
         }
 
@@ -165,7 +167,7 @@ impl Core {
     /// Returns the cost of freeing one record of the arena for a window. `owner` is the handle of the record's block; a
     /// record without one is in use by a put, a read or a write. Returns `None` if the block is pinned and only in the
     /// arena, or if its shard is locked. The caller holds the lock of the space map, and so must not wait for a shard.
-    fn drain_cost(&self, owner: Option<u32>) -> Option<DrainCost> {
+    fn drain_cost(&self, evictor: &Evictor, owner: Option<u32>, now_us: u64) -> Option<DrainCost> {
         let Some(owner) = owner else { return Some(DrainCost::Transfer) };
         let block = EntryHandle::from_bits(owner);
         let shard = self.index.lock_shard_of(block, LockMode::Try)?;
@@ -174,6 +176,7 @@ impl Core {
             return None;
         }
         let position = shard.host(block)?.queue_position();
-        Some(DrainCost::Eviction(block_value(entry, LocalTier::Host, position)))
+        let value = block_value(entry, LocalTier::Host, position);
+        Some(DrainCost::Eviction(evictor.window_cost(value, now_us)))
     }
 }

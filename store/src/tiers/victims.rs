@@ -206,7 +206,11 @@ pub(crate) fn candidate_state(entry: &IndexEntry, queue_position: QueuePosition)
 /// that the eviction queues have not applied yet.
 pub(crate) fn block_value(entry: &IndexEntry, tier: LocalTier, queue_position: QueuePosition) -> BlockValue {
     let level = entry.effective_priority(tier).level;
-    BlockValue { level, queue_position: queue_position.after_use(entry.used_at) }
+    BlockValue {
+        level,
+        queue_position: queue_position.after_use(entry.used_at),
+        namespace: entry.id().namespace,
+    }
 }
 
 /// Ends the raised priority of a block because of the budget, and counts that.

@@ -27,6 +27,8 @@ class StoreSettings:
     """Disk space for blocks on each host."""
     is_safest: bool = False
     """Whether the store has the safest settings that its documents offer, instead of its defaults."""
+    has_tenants: bool = False
+    """Whether the engines belong to several tenants, which the store has to tell apart."""
     engines_per_host: float = 1
     """A store that runs within the engines divides the memory of a host among them."""
 

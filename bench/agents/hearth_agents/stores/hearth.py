@@ -34,7 +34,7 @@ class NodePorts:
 
 
 class HearthStore(Store):
-    """Hearth. Its safest settings are two replicas, and tenants with certificates and a quota."""
+    """Hearth. Its tenants have certificates. Its safest settings are TLS, two replicas and a quota."""
 
     name = "Hearth"
     process_names = (NODE,)
@@ -44,6 +44,7 @@ class HearthStore(Store):
         super().__init__(site, settings)
         self._ports = {host: NodePorts() for host in site.hosts}
         self._certificates = site.clients.processes.folder / "certificates"
+        self._has_tls = settings.is_safest or settings.has_tenants
 
     def address_of(self, host: Host) -> str:
         """Returns the address at which clients call the node of a host."""
@@ -58,12 +59,15 @@ class HearthStore(Store):
         return int(sum_metric(fetch(f"{self.url_of(host)}/metrics"), "hearth_puts_total"))
 
     def start(self) -> None:
-        if not self.settings.is_safest:
+        if not self._has_tls:
             super().start()
             return
         create_certificates(self._certificates)
         super().start()
         first_host = self.site.hosts[0]
+        if not self.settings.is_safest:
+            self._run_cli(first_host, "operator", "namespace", "put", OTHER_TENANT)
+            return
         quota_bytes = int(OTHER_TENANT_SHARE * self.settings.disk_bytes * len(self.site.hosts))
         self._run_cli(first_host, "operator", "policy", "set", "--replicas", "2")
         self._run_cli(first_host, "operator", "namespace", "put", OTHER_TENANT, "--quota", str(quota_bytes))
@@ -77,7 +81,7 @@ class HearthStore(Store):
             *("--http-listen", f"{host.address}:{ports.http}", "--probe-listen", f"{host.address}:{ports.probe}"),
             *("--host-capacity", self.settings.memory_bytes, "--nvme-capacity", self.settings.disk_bytes),
         ]
-        if self.settings.is_safest:
+        if self._has_tls:
             options += ["--tls-dir", self._certificates / "node"]
         else:
             options += ["--insecure"]
@@ -117,7 +121,7 @@ class HearthStore(Store):
     def _run_cli(self, host: Host, certificate: str, *arguments: str) -> Any:
         """Runs `hearth` against the node of a host, and returns its output. Without TLS, the certificate is not used."""
         command = [find_program("hearth"), "--addr", self.address_of(host), "--output", "json"]
-        if self.settings.is_safest:
+        if self._has_tls:
             command += ["--tls-dir", str(self._certificates / certificate)]
         return json.loads(run_checked([*command, *arguments]))
 

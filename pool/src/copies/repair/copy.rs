@@ -176,12 +176,13 @@ impl<H: Host> Repairs<H> {
         if block.is_pinned {
             return false;
         }
+        let rank = self.node.pool_rank(block.id.namespace, block.rank);
         self.node.with_member(|member, _, _| {
             // The coordinator's targets include the node that is most likely to accept a block. If there are too few of
             // them, some node has not reported yet, and may be a better one.
             let are_complete = member.targets().len() >= TARGETS_MAX
                 || member.warm_targets().count() >= plan.peer_count.max(1);
-            are_complete && !member.warm_targets().any(|target| would_accept(target, &block.rank))
+            are_complete && !member.warm_targets().any(|target| would_accept(target, &rank))
         })
     }
 
@@ -257,9 +258,10 @@ impl<H: Host> Repairs<H> {
 
     /// The nodes that would accept a block according to their reports, the best first.
     fn find_accepting_nodes(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
+        let rank = self.node.pool_rank(block.id.namespace, block.rank);
         self.node.with_member(|member, _, _| {
             let suitable = member.warm_targets().filter(|target| target.is_durable || ack == AckLevel::Host);
-            let accepting = suitable.filter(|target| would_accept(target, &block.rank));
+            let accepting = suitable.filter(|target| would_accept(target, &rank));
             accepting.map(|target| NodeId(target.node_id)).collect()
         })
     }

@@ -1,6 +1,7 @@
 //! The state of the NVMe tier: volume, space, eviction queues, and the queue into the durability thread.
 
 mod budget;
+mod debts;
 mod hidden;
 mod saved_time;
 mod snapshots;

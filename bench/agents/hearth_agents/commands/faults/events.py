@@ -232,6 +232,8 @@ class Event:
     """The store's disk space on each host."""
     needs_nodes: bool = False
     needs_leader: bool = False
+    has_tenants: bool = False
+    """Whether engines of a second tenant take part."""
     remedies: dict[str, str] = field(default_factory=dict)
     """The part of each store's safest settings that is meant for this event."""
 
@@ -299,6 +301,7 @@ EVENTS = {
     "flood": Event(
         "a tenant floods the cache",
         flood_cache,
+        has_tenants=True,
         remedies={
             "hearth": "`hearth namespace put --quota`",
             "lmcache": "`IsolatedLRU`, and a quota for each `cache_salt`",

@@ -23,7 +23,7 @@ RETURN_ORDER = Random(0).sample(range(SESSION_COUNT), SESSION_COUNT)
 def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Outcome:
     """Makes one run. If a store does not start or hangs, the outcome says so, and all processes still end."""
     event = EVENTS[cell.event]
-    settings = StoreSettings(MEMORY_BYTES, event.disk_bytes, is_safest=cell.settings == SAFEST)
+    settings = StoreSettings(MEMORY_BYTES, event.disk_bytes, is_safest=cell.settings == SAFEST, has_tenants=event.has_tenants)
     began = time.monotonic()
     step = "creating the hosts"
     try:

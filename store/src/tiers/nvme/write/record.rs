@@ -24,7 +24,7 @@ pub(crate) fn queue_write(core: &Core, nvme: &NvmeTier, job: WriteJob, order: Wr
     let now_us = core.clock.now_us();
     if let Some(budget) = &mut *nvme.budget.lock() {
         budget.cancel(&job.id);
-        budget.record_write(job.record_bytes(), now_us);
+        budget.record_write(job.id.namespace, job.record_bytes(), now_us);
     }
     nvme.write_queue.lock().push(job, order, now_us);
 }

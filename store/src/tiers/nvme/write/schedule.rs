@@ -66,7 +66,9 @@ impl Core {
     /// The caller has locked the eviction queues, so the durability thread starts the write.
     pub(crate) fn write_evicted_snapshot(&self, shard: &mut Shard, handle: EntryHandle, now_us: u64) -> bool {
         let Some(nvme) = &self.nvme else { return false };
-        let is_allowed = nvme.budget.lock().as_mut().is_none_or(|budget| budget.allows_snapshot(now_us));
+        let namespace = shard.entry(handle).id().namespace;
+        let is_allowed =
+            nvme.budget.lock().as_mut().is_none_or(|budget| budget.allows_snapshot(namespace, now_us));
         let is_queued = is_allowed && self.queue_from_arena(nvme, shard, handle, WriteOrder::of);
         if is_queued {
             // Fails only if the store is closed.
@@ -108,7 +110,7 @@ impl Core {
         }
 
         if let Some(budget) = &mut *nvme.budget.lock()
-            && !budget.allows_snapshot(now_us)
+            && !budget.allows_snapshot(id.namespace, now_us)
         {
             budget.defer(id, WriteOrder::of(entry));
             return true;

@@ -1,5 +1,7 @@
 //! Tests of full caches: a block keeps its rank on every replica, in a drain and across a restart (INV-RANK).
 
+mod shares;
+
 use std::ops::Range;
 use std::time::Duration;
 

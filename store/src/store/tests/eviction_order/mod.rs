@@ -1,5 +1,7 @@
 //! Tests of raised priorities and of requests, with memory and disk in the ratio of real hosts.
 
+mod namespaces;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 

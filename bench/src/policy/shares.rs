@@ -1,0 +1,71 @@
+//! Tests of what fair shares cost tenants that behave well, on generated agent sessions.
+
+use std::time::Duration;
+
+use hearth_proto::{NamespaceId, Retention};
+use hearth_store::model::TierModel;
+use hearth_workload::sessions::agents::{AgentParams, generate};
+
+use super::cache::SimulatedCache;
+use super::lru::Lru;
+use super::trace::{BlockTrace, CacheRequest};
+
+/// One of this number of sessions belongs to the small tenant, so the tenants have the sizes 10:1.
+const SESSIONS_PER_SMALL: u32 = 11;
+const SESSIONS: usize = 220;
+
+/// A tier in which the lowest bit of a block's number is its namespace.
+struct TwoTenants(TierModel);
+
+impl SimulatedCache for TwoTenants {
+    fn holds(&self, block: u32) -> bool {
+        self.0.contains(block)
+    }
+
+    fn serve(&mut self, request: &CacheRequest, chain: &[u32]) {
+        for (depth, &block) in (0..).zip(chain) {
+            if self.0.contains(block) {
+                self.0.used(block, request.at_us);
+            } else {
+                self.0.insert_in(NamespaceId(block % 2), block, depth, Retention::default(), request.at_us);
+            }
+        }
+    }
+}
+
+/// Replays the sessions of both tenants, which share no blocks, and returns their total hit rate in percent.
+fn total_hit_percent(trace: &BlockTrace, cache: &mut dyn SimulatedCache) -> f64 {
+    let mut hit_blocks = 0;
+    let mut requested_blocks = 0;
+    let mut chain = Vec::new();
+    for request in &trace.requests {
+        trace.chain_into(request, &mut chain);
+        let tenant = u32::from(request.session.is_multiple_of(SESSIONS_PER_SMALL));
+        for block in &mut chain {
+            *block = 2 * *block + tenant;
+        }
+        requested_blocks += chain.len();
+        hit_blocks += chain.iter().take_while(|block| cache.holds(**block)).count();
+        cache.serve(request, &chain);
+    }
+    100.0 * hit_blocks as f64 / requested_blocks as f64
+}
+
+#[test]
+fn tenants_of_sizes_ten_to_one_have_the_hit_rate_of_one_lru() {
+    // Long blocks keep the test short.
+    let params = AgentParams { block_tokens: 2_048, ..AgentParams::default() };
+    let mut loss_max: f64 = 0.0;
+    for seed in 1..=2 {
+        let workload = generate(&params, SESSIONS, seed).unwrap();
+        let trace = BlockTrace::new(&workload, Some(Duration::from_secs(60)));
+        for size_percent in super::SIZES_PERCENT {
+            let capacity = trace.block_count() * size_percent / 100;
+            let lru_rate = total_hit_percent(&trace, &mut Lru::new(2 * trace.parents.len(), capacity));
+            let rate = total_hit_percent(&trace, &mut TwoTenants(TierModel::new(capacity as u32)));
+            println!("seed {seed}, cache {size_percent}%: {rate:.2}%, and {lru_rate:.2}% with LRU");
+            loss_max = loss_max.max(lru_rate - rate);
+        }
+    }
+    assert!(loss_max <= 1.0, "the shares cost up to {loss_max:.2} points");
+}

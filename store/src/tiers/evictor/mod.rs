@@ -1,0 +1,433 @@
+//! Evicts blocks of a tier until a record fits, and enforces the quotas of namespaces.
+//!
+//! Each namespace has eviction queues of its own, and the least valuable of their first blocks is evicted. If a namespace
+//! exceeds its quota, its blocks are evicted first. A namespace below its fair share is skipped while it has no dead block
+//! (INV-TENANT). Raised priorities have a budget, so that they cannot take a whole tier.
+//!
+//! The namespaces are kept in the order of their turns, so an eviction visits only a few of them. The shares depend on
+//! all namespaces, and are computed again after as many changes as there are namespaces.
+
+mod namespace;
+mod shares;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use hearth_proto::NamespaceId;
+use parking_lot::Mutex;
+
+use self::namespace::{EvictableNamespace, Turn};
+use self::shares::{Shares, fair_share};
+use crate::arena::space::{SpaceMap, record_sectors};
+use crate::eviction::{BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, QueuedBlock, Tick};
+use crate::index::LockMode;
+
+/// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
+/// limit bounds how long other calls wait: evicting a block takes about a microsecond.
+const EVICTIONS_MAX: usize = 1_024;
+/// Blocks with a raised priority may take 1/N of a tier, and of a quota that is used up, where N is this value.
+const RAISED_DIVISOR: u64 = 2;
+/// Maximum number of blocks that one preview visits: the longest chain.
+const PREVIEWED_MAX: usize = hearth_proto::limits::CHAIN_BLOCKS_MAX;
+/// Maximum number of namespaces without an evictable block that one call examines again. They take turns.
+const BUSY_RETRIES_MAX: usize = 8;
+
+/// The blocks of a tier, for the evictor.
+pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
+    /// The size of the tier.
+    fn capacity_bytes(&self) -> u64;
+
+    /// Updates the priority of a block that is in no queue, after the time at which its retention was to end.
+    fn refresh_priority(&self, block: EntryHandle);
+
+    /// Gives the default priority to a block with a raised one that is in no queue.
+    fn end_raised_priority(&self, block: EntryHandle);
+
+    /// The value of a block; `None` if the block cannot be evicted now, or if `mode` forbids waiting for its shard.
+    fn value(&self, block: EntryHandle, mode: LockMode) -> Option<BlockValue>;
+
+    /// The block as it is queued.
+    fn queued(&self, block: EntryHandle) -> QueuedBlock;
+
+    /// The first sector of the block's record in this tier.
+    fn sector(&self, block: EntryHandle) -> Option<u64>;
+
+    /// Evicts a block that is queued in `evictor`. Returns false if the block is in use by now.
+    fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool;
+}
+
+/// The blocks of a tier that can be evicted, in order.
+#[derive(Default)]
+pub(crate) struct Evictor {
+    /// All namespaces with blocks or a quota.
+    namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
+    /// All those namespaces in the order of eviction.
+    turns: BTreeSet<(Turn, NamespaceId)>,
+    /// The namespaces whose turns expire, by that time in microseconds.
+    turn_expiries: BTreeSet<(u64, NamespaceId)>,
+    /// The namespaces that exceed their quotas.
+    over_quota: BTreeSet<NamespaceId>,
+    shares: Shares,
+    /// Number of further insertions and removals after which the shares are computed again.
+    changes_until_division: usize,
+    /// How often any namespace was visited.
+    #[cfg(test)]
+    visit_count: u64,
+}
+
+/// What it costs to evict a block out of its order, because a longer record needs its place.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WindowCost {
+    /// Whether the block is live, and its namespace is below its share.
+    is_protected: bool,
+    value: BlockValue,
+}
+
+impl Evictor {
+    /// Adds a block to the eviction queues of its namespace, and charges its bytes to the namespace's quota.
+    pub(crate) fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
+        self.changes_until_division = self.changes_until_division.saturating_sub(1);
+        self.update(queued.namespace, |namespace, _| namespace.insert(block, queued));
+    }
+
+    /// Removes a block from the eviction queues and from the quota of its namespace. `queued` must describe the block as
+    /// it is queued now.
+    pub(crate) fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
+        self.changes_until_division = self.changes_until_division.saturating_sub(1);
+        self.update(queued.namespace, |namespace, _| namespace.remove(block, queued));
+    }
+
+    /// Replaces the quotas of all namespaces. The caller then calls [`Evictor::enforce_quotas`].
+    pub(crate) fn set_quotas(&mut self, quotas: &BTreeMap<NamespaceId, u64>) {
+        let ids: BTreeSet<NamespaceId> = self.namespaces.keys().chain(quotas.keys()).copied().collect();
+        for id in ids {
+            self.update(id, |namespace, _| {
+                namespace.quota_bytes = quotas.get(&id).copied();
+                namespace.turn = Turn::Unknown;
+            });
+        }
+    }
+
+    /// Replaces the bytes that each namespace has on the other nodes of the pool, which count for its share.
+    pub(crate) fn set_remote_bytes(&mut self, remote_bytes: BTreeMap<NamespaceId, u64>) {
+        if remote_bytes != self.shares.remote_bytes {
+            self.shares.remote_bytes = remote_bytes;
+            self.changes_until_division = 0;
+        }
+    }
+
+    /// Evicts blocks of the namespaces that exceed their quotas. Returns true if it stopped after [`EVICTIONS_MAX`]
+    /// blocks, so that the caller should call it again.
+    pub(crate) fn enforce_quotas(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> bool {
+        for id in self.over_quota.clone() {
+            self.update(id, |namespace, _| {
+                let quota_bytes = namespace.quota_bytes.expect("only a namespace with a quota exceeds it");
+                namespace.expire(now_us, blocks);
+                namespace.limit_raised(quota_bytes / RAISED_DIVISOR, now_us, blocks);
+                // Blocks that were busy may be free by now.
+                namespace.turn = Turn::Unknown;
+            });
+        }
+
+        for _ in 0..EVICTIONS_MAX {
+            if self.over_quota.is_empty() {
+                return false;
+            }
+            let Some(victim) = self.next(now_us, blocks) else { return false };
+            // The namespaces that exceed their quotas may have only pinned or leased blocks.
+            if !matches!(self.turns.first(), Some((Turn::OverQuota(_), _))) {
+                return false;
+            }
+            let is_evicted = blocks.evict(self, victim, EvictionGoal::Quota);
+            if !is_evicted {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns the block to evict next, which belongs to the first namespace in `turns`. Returns `None` if no block can be
+    /// evicted.
+    fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
+        loop {
+            let (turn, id) = *self.turns.first()?;
+            if matches!(turn, Turn::Busy { .. } | Turn::Empty) {
+                return None;
+            }
+            let victim = self.update(id, |namespace, shares| namespace.find_victim(shares, now_us, blocks));
+            // The real turn may be later than its lower bound, so that another namespace is the first now.
+            if victim.is_some() && self.turns.first().is_some_and(|(_, first)| *first == id) {
+                return victim;
+            }
+        }
+    }
+
+    /// Applies `change` to a namespace, and files the namespace under its new state. Every change goes through this
+    /// method. A namespace exists only while it has blocks or a quota.
+    fn update<T>(
+        &mut self,
+        id: NamespaceId,
+        change: impl FnOnce(&mut EvictableNamespace, &Shares) -> T,
+    ) -> T {
+        #[cfg(test)]
+        {
+            self.visit_count += 1;
+        }
+        let namespace = self.namespaces.entry(id).or_insert_with(|| EvictableNamespace::new(id));
+        let old_turn = namespace.is_needed().then_some(namespace.turn);
+        let old_expiry_us = namespace.turn_expires_at_us;
+        let result = change(namespace, &self.shares);
+
+        let is_needed = namespace.is_needed();
+        let new_expiry_us = if is_needed { namespace.turn_expires_at_us } else { None };
+        refile(&mut self.turns, id, old_turn, is_needed.then_some(namespace.turn));
+        refile(&mut self.turn_expiries, id, old_expiry_us, new_expiry_us);
+        if namespace.exceeds_quota() {
+            self.over_quota.insert(id);
+        } else {
+            self.over_quota.remove(&id);
+        }
+        if !is_needed {
+            self.namespaces.remove(&id);
+        }
+        result
+    }
+
+    /// Calls `visit` with the least valuable blocks, in the order of eviction, until it breaks or has seen
+    /// [`PREVIEWED_MAX`] of them. Evicts nothing.
+    pub(crate) fn preview(
+        &mut self,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+        mut visit: impl FnMut(EntryHandle) -> ControlFlow<()>,
+    ) {
+        self.catch_up(now_us, blocks);
+        // The order depends on the quotas and the shares, so the blocks leave the queues for a moment.
+        let mut taken = Vec::new();
+        while taken.len() < PREVIEWED_MAX {
+            let Some(next) = self.next(now_us, blocks) else { break };
+            if visit(next).is_break() {
+                break;
+            }
+            let queued = blocks.queued(next);
+            self.remove(next, &queued);
+            taken.push((next, queued));
+        }
+        for (block, queued) in taken.iter().rev() {
+            self.insert(*block, queued);
+        }
+    }
+
+    /// The bytes with which the blocks of a namespace count for its quota.
+    pub(crate) fn charged_bytes(&self, id: NamespaceId) -> u64 {
+        self.namespaces.get(&id).map_or(0, |namespace| namespace.charged_bytes)
+    }
+
+    /// The charged bytes of each namespace that has blocks.
+    pub(crate) fn used_bytes(&self) -> BTreeMap<NamespaceId, u64> {
+        let used = self.namespaces.iter().map(|(id, namespace)| (*id, namespace.charged_bytes));
+        used.filter(|(_, bytes)| *bytes > 0).collect()
+    }
+
+    /// The block of a namespace that would be evicted first.
+    pub(crate) fn next_in_namespace(
+        &mut self,
+        id: NamespaceId,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> Option<EntryHandle> {
+        self.update(id, |namespace, _| {
+            namespace.expire(now_us, blocks);
+            namespace.queues.next(Tick::from_us(now_us), blocks)
+        })
+    }
+
+    /// Returns the earliest last use of the blocks whose priority is not above the default. Protected namespaces are left
+    /// out, because new blocks would not replace theirs. Visits all namespaces.
+    pub(crate) fn oldest_use(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Tick> {
+        self.catch_up(now_us, blocks);
+        let mut oldest = Vec::new();
+        for namespace in self.namespaces.values_mut() {
+            if namespace.protected_until_us(&self.shares, now_us, blocks).is_none() {
+                oldest.extend(namespace.queues.oldest_unraised(Tick::from_us(now_us), blocks));
+            }
+        }
+        oldest.iter().map(|state| state.used_at).min()
+    }
+
+    /// Returns the namespaces that have blocks in the pool, but less than their share. Visits all namespaces.
+    pub(crate) fn namespaces_below_share(
+        &mut self,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> BTreeSet<NamespaceId> {
+        self.divide(now_us, blocks);
+        let ids = self.pool_namespaces().into_iter();
+        ids.filter(|id| self.shares.is_below(*id, self.charged_bytes(*id))).collect()
+    }
+
+    /// Returns the cost of evicting a block with this value out of its order.
+    pub(crate) fn window_cost(&self, value: BlockValue, now_us: u64) -> WindowCost {
+        let is_live = value.level.is_raised() || now_us < value.queue_position.live_until_us();
+        let is_below_share = self.shares.is_below(value.namespace, self.charged_bytes(value.namespace));
+        WindowCost { is_protected: is_live && is_below_share, value }
+    }
+
+    /// The namespaces that have blocks in this tier or on other nodes.
+    fn pool_namespaces(&self) -> BTreeSet<NamespaceId> {
+        let local = self.namespaces.iter().filter(|(_, namespace)| namespace.charged_bytes > 0);
+        local.map(|(id, _)| id).chain(self.shares.remote_bytes.keys()).copied().collect()
+    }
+
+    /// Resets the turns that may have become too late since the last call, and computes the shares if that is due.
+    fn catch_up(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
+        if self.changes_until_division == 0 {
+            self.divide(now_us, blocks);
+        }
+
+        let expired = self.turn_expiries.iter().take_while(|(at_us, _)| *at_us <= now_us);
+        let mut outdated: Vec<NamespaceId> = expired.map(|(_, id)| *id).collect();
+        // Blocks that were busy may be free by now.
+        let busy = self.turns.range((Turn::Busy { at_us: 0 }, NamespaceId(0))..(Turn::Empty, NamespaceId(0)));
+        outdated.extend(busy.take(BUSY_RETRIES_MAX).map(|(_, id)| *id));
+        for id in outdated {
+            self.update(id, |namespace, _| {
+                namespace.turn = Turn::Unknown;
+                namespace.turn_expires_at_us = None;
+            });
+        }
+    }
+
+    /// Computes the shares of the tier and of the budget for raised priorities, and ends the priorities beyond that
+    /// budget. Visits all namespaces.
+    fn divide(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
+        let pool_ids = self.pool_namespaces();
+        let pool_bytes = pool_ids.iter().map(|id| self.shares.pool_bytes(*id, self.charged_bytes(*id)));
+        self.shares.divide(pool_bytes.collect());
+        self.changes_until_division = self.namespaces.len().max(pool_ids.len());
+
+        let ids: Vec<NamespaceId> = self.namespaces.keys().copied().collect();
+        let mut raised_bytes = Vec::new();
+        for id in &ids {
+            self.update(*id, |namespace, _| {
+                namespace.expire(now_us, blocks);
+                // Only these turns depend on the shares.
+                if let Turn::Protected { .. } = namespace.turn {
+                    namespace.turn = Turn::Unknown;
+                }
+                raised_bytes.push(namespace.raised_bytes);
+            });
+        }
+
+        if let Some(share_bytes) = fair_share(raised_bytes, blocks.capacity_bytes() / RAISED_DIVISOR) {
+            for id in ids {
+                self.update(id, |namespace, _| namespace.limit_raised(share_bytes, now_us, blocks));
+            }
+        }
+    }
+
+    /// Evicts blocks until `space` has a free run of `sectors`. Returns false if that is not possible now. The space is
+    /// not allocated, so another thread may take it before the caller does.
+    ///
+    /// The blocks with the lowest values go first, whatever their size. When much of the tier is free and the record still
+    /// does not fit, not even in the place of the next victim, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
+    pub(crate) fn free_space(
+        &mut self,
+        space: &Mutex<SpaceMap>,
+        sectors: u32,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> bool {
+        self.catch_up(now_us, blocks);
+        let mut has_tried_window = false;
+        for _ in 0..EVICTIONS_MAX {
+            let space_map = space.lock();
+            if space_map.has_space(sectors) {
+                return true;
+            }
+            let is_scattered = space_map.is_scattered(sectors);
+            drop(space_map);
+
+            let Some(victim) = self.next(now_us, blocks) else { break };
+            let is_victim_short = record_sectors(blocks.queued(victim).charged_bytes as usize) < sectors;
+            if is_scattered && is_victim_short && !has_tried_window {
+                has_tried_window = true;
+                let is_cleared = self.clear_window(space, sectors, blocks.sector(victim), now_us, blocks);
+                if is_cleared {
+                    return true;
+                }
+                // The attempt may have evicted the victim.
+                continue;
+            }
+            // The block may be in use by now. Then the next one is tried.
+            blocks.evict(self, victim, EvictionGoal::Space);
+        }
+
+        if space.lock().has_space(sectors) {
+            return true;
+        }
+        if has_tried_window {
+            return false;
+        }
+        self.clear_window(space, sectors, None, now_us, blocks)
+    }
+
+    /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
+    pub(crate) fn evict_while(
+        &mut self,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+        is_needed: impl Fn() -> bool,
+    ) {
+        self.catch_up(now_us, blocks);
+        for _ in 0..EVICTIONS_MAX {
+            if !is_needed() {
+                return;
+            }
+            let Some(victim) = self.next(now_us, blocks) else { return };
+            blocks.evict(self, victim, EvictionGoal::Space);
+        }
+    }
+
+    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`. Returns false if there is no
+    /// such group, or if one of its blocks has come into use. The blocks that were evicted before that one stay evicted.
+    fn clear_window(
+        &mut self,
+        space: &Mutex<SpaceMap>,
+        sectors: u32,
+        victim_sector: Option<u64>,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> bool {
+        let window = space.lock().cheapest_window(sectors, victim_sector, |owner| {
+            // A record without an owner is being written or read, and has to stay.
+            let block = EntryHandle::from_bits(owner?);
+            blocks.value(block, LockMode::Try).map(|value| self.window_cost(value, now_us))
+        });
+        let Some(window) = window else { return false };
+
+        for owner in window.owners {
+            let is_evicted = blocks.evict(self, EntryHandle::from_bits(owner), EvictionGoal::Window);
+            if !is_evicted {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Moves a namespace within an ordered set from the key `old` to the key `new`. `None` means that it is not in the set.
+fn refile<K: Ord>(set: &mut BTreeSet<(K, NamespaceId)>, id: NamespaceId, old: Option<K>, new: Option<K>) {
+    if old == new {
+        return;
+    }
+    if let Some(old) = old {
+        let was_filed = set.remove(&(old, id));
+        assert!(was_filed, "a namespace is filed under its state");
+    }
+    if let Some(new) = new {
+        set.insert((new, id));
+    }
+}
