@@ -132,7 +132,7 @@ gateway:
   #   tenants: {research: {keys: /etc/tenants/research, weight: 3}}
   settings: {}
   service: {type: ClusterIP, port: 7500, annotations: {}}
-  # Requests in progress take up to 1 GiB, in addition to sessions, stored responses and tokenizers.
+  # The gateway divides the requested memory, at least 1Gi, among its budgets. 2Gi hold about 480 requests of 131,000 tokens.
   resources:
     requests: {cpu: "1", memory: 2Gi}
   # For the files that `settings` names, such as the keys of tenants, engine_key, engine_ca and model_folder.

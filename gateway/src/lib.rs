@@ -13,12 +13,14 @@
 //! | `engines/` | the HTTP interface of engines |
 //! | `fleet/` | which engines exist, and which models they serve |
 //! | `tenants/` | keys and limits |
+//! | `memory/` | budgets of bytes, and the erasure of prompts |
 //! | `gateway/` | the way of a request through these modules |
 //! | `server`, `startup/` | HTTP interface, settings and start |
 
 pub mod engines;
 pub mod fleet;
 pub mod gateway;
+pub mod memory;
 pub mod model;
 pub mod placement;
 pub mod protocols;

@@ -16,26 +16,20 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
 use hearth_daemon::http::OwnHosts;
 use hearth_daemon::telemetry::{trace_of, without_names};
-use hearth_proto::json::count_values;
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::{Value, json};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tower_http::decompression::RequestDecompressionLayer;
 
 use crate::fleet::ServedModel;
 use crate::gateway::{AccessRecord, EngineRequest, EventWriter, Gateway};
-use crate::model::LONG_PROMPT_BYTES;
-use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, unix_seconds};
-use crate::tenants::Tenant;
+use crate::protocols::{ApiError, ErrorKind, Protocol, unix_seconds};
+use crate::tenants::{RequestBody, Tenant};
 
 /// Limit of a request's body, also after decompression. A prompt of a million tokens has about 5 MB.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Estimated memory of one parsed JSON value.
-const VALUE_BYTES: usize = 256;
-/// Limit of the memory for the values of all bodies, in kilobytes.
-const VALUES_KB_MAX: usize = 512 << 10;
 /// Time in which a body must arrive. A client that stops sending would otherwise occupy its tenant's memory for ever.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Events that are buffered for a client that reads slowly. When the buffer is full, the engine's stream waits too, for
@@ -61,95 +55,44 @@ pub struct ServerState {
     pub is_stopping: Arc<AtomicBool>,
     /// The names under which web browsers may reach the gateway.
     hosts: OwnHosts,
-    /// The memory for the parsed JSON values of all bodies, with one permit for each kilobyte.
-    value_memory: Arc<Semaphore>,
 }
 
 impl ServerState {
     /// Returns the state of a server that is not stopping.
     pub fn new(gateway: Arc<Gateway>, prometheus: PrometheusHandle, hosts: OwnHosts) -> Self {
-        let value_memory = Arc::new(Semaphore::new(VALUES_KB_MAX));
-        Self { gateway, prometheus, is_stopping: Arc::default(), hosts, value_memory }
-    }
-
-    /// Admits a request under its tenant's rate limits, receives its body, and waits until memory for parsing the body is
-    /// free. The result holds these reservations until it is dropped.
-    ///
-    /// Fails if the tenant has reached a limit, or if the body is too large or arrives too slowly.
-    async fn read(&self, tenant: &Tenant, body: Body) -> Result<ReadBody, ApiError> {
-        tenant.admit()?;
-        let Ok(received) = tokio::time::timeout(BODY_TIMEOUT, receive_body(tenant, body)).await else {
-            let message = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-            return Err(ApiError::invalid(message));
-        };
-        let (bytes, byte_memory) = received?;
-
-        let is_long = bytes.len() > LONG_PROMPT_BYTES;
-        // The reservation stays with the bytes, because a thread continues to count after the client has disconnected.
-        let count = move || (count_values(&bytes, None), bytes, byte_memory);
-        let (value_count, bytes, byte_memory) =
-            if is_long { tokio::task::spawn_blocking(count).await.map_err(panic_error)? } else { count() };
-        if value_count > JSON_VALUES_MAX {
-            let message = format!("the body has {value_count} values; send at most {JSON_VALUES_MAX}");
-            return Err(ApiError { message, kind: ErrorKind::TooLarge });
-        }
-
-        // A long body waits for its tenant's turn first, so that it does not occupy the memory of all tenants while it
-        // waits.
-        let mut long_body_turn = None;
-        if is_long {
-            long_body_turn = Arc::clone(&tenant.memory().long_body).acquire_owned().await.ok();
-        }
-        // This wait has no timeout, because parsed values occupy their memory only until their prompt is predicted.
-        let values_kb = (value_count * VALUE_BYTES / 1_024) as u32;
-        let value_memory = Arc::clone(&self.value_memory).acquire_many_owned(values_kb).await.ok();
-        Ok(ReadBody {
-            bytes,
-            _byte_memory: byte_memory,
-            _value_memory: value_memory,
-            _long_body_turn: long_body_turn,
-        })
+        Self { gateway, prometheus, is_stopping: Arc::default(), hosts }
     }
 }
 
-/// Receives the body of a request, and reserves the tenant's memory for it as it arrives. Returns the bytes and the
-/// reservation. Fails if the body is too large, or if the tenant's memory for bodies is used up.
-async fn receive_body(tenant: &Tenant, body: Body) -> Result<(Vec<u8>, OwnedSemaphorePermit), ApiError> {
-    let mut bytes = Vec::new();
-    let mut memory = reserve_body_memory(tenant, 1)?;
+/// Admits a request under its tenant's rate limits, and receives its body.
+///
+/// Fails if the tenant has reached a limit, or if the body is too large or arrives too slowly.
+async fn read_body(tenant: &Tenant, body: Body) -> Result<RequestBody, ApiError> {
+    tenant.admit()?;
+    let Ok(received) = tokio::time::timeout(BODY_TIMEOUT, receive_body(tenant, body)).await else {
+        let message = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+        return Err(ApiError::invalid(message));
+    };
+    received
+}
+
+/// Receives the body of a request, and reserves memory for it as it arrives. Fails if the body is too large, or if the
+/// tenant's memory for requests is used up.
+async fn receive_body(tenant: &Tenant, body: Body) -> Result<RequestBody, ApiError> {
+    let mut received = RequestBody::new(tenant)?;
     let mut parts = body.into_data_stream();
     while let Some(part) = parts.next().await {
         let part = part.map_err(|error| ApiError::invalid(format!("the body cannot be read: {error}")))?;
-        if bytes.len() + part.len() > BODY_BYTES_MAX {
+        if received.size_bytes() + part.len() > BODY_BYTES_MAX {
             let message = format!("the body is too large; send at most {BODY_BYTES_MAX} bytes");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
         }
-        bytes.extend_from_slice(&part);
-
-        let unreserved_kb = (bytes.len() / 1_024).saturating_sub(memory.num_permits());
-        memory.merge(reserve_body_memory(tenant, unreserved_kb)?);
+        received.append(&part)?;
         // A few compressed kilobytes can become thousands of chunks without any wait for the socket, so the task yields
         // to others here.
         tokio::task::yield_now().await;
     }
-    Ok((bytes, memory))
-}
-
-/// Reserves a part of a tenant's memory for bodies, or fails at once.
-fn reserve_body_memory(tenant: &Tenant, kilobytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-    let permits = u32::try_from(kilobytes).unwrap_or(u32::MAX);
-    Arc::clone(&tenant.memory().bodies).try_acquire_many_owned(permits).map_err(|_| {
-        let message = "too many large requests arrive at the same time; retry later".into();
-        ApiError { message, kind: ErrorKind::Overloaded }
-    })
-}
-
-/// The body of a request, with the permits that it holds until it is dropped.
-struct ReadBody {
-    bytes: Vec<u8>,
-    _byte_memory: OwnedSemaphorePermit,
-    _value_memory: Option<OwnedSemaphorePermit>,
-    _long_body_turn: Option<OwnedSemaphorePermit>,
+    Ok(received)
 }
 
 /// Returns all routes.
@@ -379,27 +322,8 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
 
 /// Reads and parses the body of a request, and prepares the request for an engine.
 async fn prepare(client: Client, protocol: Protocol, body: Body) -> Result<EngineRequest, ApiError> {
-    let body = client.state.read(&client.tenant, body).await?;
-    // Templates and tokenizers compute for milliseconds.
-    let preparing = tokio::task::spawn_blocking(move || {
-        let gateway = &client.state.gateway;
-        let mut request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
-        request.hints.read_headers(&client.headers);
-        let mut prepared = gateway.prepare(request, client.tenant)?;
-        prepared.body_bytes = body.bytes.len();
-        // The closure owns the whole body, so its permits stay taken even if the client disconnects meanwhile.
-        drop(body);
-        Ok(prepared)
-    });
-    preparing.await.map_err(panic_error)?
-}
-
-/// Returns the error for a computation that has panicked.
-fn panic_error(error: tokio::task::JoinError) -> ApiError {
-    ApiError {
-        message: format!("the request could not be processed: {error}"),
-        kind: ErrorKind::EngineFailed,
-    }
+    let body = read_body(&client.tenant, body).await?;
+    client.state.gateway.prepare(protocol, body, client.headers, client.tenant).await
 }
 
 /// Waits for the first of the `events`, and returns the response that streams all of them. If an error comes first, the
@@ -429,16 +353,8 @@ async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Respons
 
 /// Reads and parses the body of a request, and returns the number of tokens in its prompt.
 async fn count_prompt_tokens(client: Client, protocol: Protocol, body: Body) -> Result<usize, ApiError> {
-    let body = client.state.read(&client.tenant, body).await?;
-    let counting = tokio::task::spawn_blocking(move || {
-        let gateway = &client.state.gateway;
-        let request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
-        let tokens = gateway.count_tokens(request, &client.tenant)?;
-        // The closure owns the whole body, so its permits stay taken even if the client disconnects meanwhile.
-        drop(body);
-        Ok(tokens)
-    });
-    counting.await.map_err(panic_error)?
+    let body = read_body(&client.tenant, body).await?;
+    client.state.gateway.count_tokens(protocol, body, client.tenant).await
 }
 
 /// Handles `GET /v1/responses/{id}`, which returns a stored response of the client's tenant.

@@ -285,6 +285,16 @@ def test_the_gateway_is_restricted_like_a_voter_and_has_time_to_drain() -> None:
     assert gateway["terminationGracePeriodSeconds"] > int(delay_s) + int(drain_s)
 
 
+def test_the_gateway_divides_its_requested_memory_unless_a_setting_overrides_it() -> None:
+    def variables(manifests: dict) -> list[dict]:
+        return gateway_template(manifests)["spec"]["containers"][0]["env"]
+
+    request = {"resourceFieldRef": {"resource": "requests.memory"}}
+    assert variables(render_gateway()) == [{"name": "HEARTH_GATEWAY_MEMORY", "valueFrom": request}]
+    assert variables(render_gateway(memory="3GiB")) == []
+    assert variables(render({"gateway": GATEWAY | {"resources": None}})) == []
+
+
 def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
     default = gateway_template(render_gateway())
     assert gateway_template(render_gateway(engine=["b=http://b:8000"])) == default

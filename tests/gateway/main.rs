@@ -682,10 +682,10 @@ async fn unfinished_bodies_of_one_tenant_leave_memory_for_the_others() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let tenant =
         |name| format!("[tenants.{name}]\nkeys = {:?}\n", Fixture::write_keys(keys.path(), name, name));
-    let settings = ["a", "b", "c", "d"].map(tenant).concat();
+    let settings = format!("memory = \"1GiB\"\n{}", ["a", "b", "c", "d"].map(tenant).concat());
     let fixture = Fixture::start_with(1, &settings, |_: &str| Ok("Yes.".into())).await;
-    // Each has 48 MiB, and the tenant's memory holds two.
-    let unfinished = (0..3).map(|_| {
+    // Each has 48 MiB. The tenant's guarantee of 60 MiB and the common 240 MiB hold six.
+    let unfinished = (0..7).map(|_| {
         let part = Ok::<_, std::io::Error>(zstd_bomb()[..6 + 4 * 384].to_vec());
         let body =
             reqwest::Body::wrap_stream(futures::stream::iter([part]).chain(futures::stream::pending()));
@@ -695,7 +695,8 @@ async fn unfinished_bodies_of_one_tenant_leave_memory_for_the_others() {
     assert_eq!(refused.status, StatusCode::SERVICE_UNAVAILABLE, "{}", refused.text);
     let mut body =
         json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] }).to_string();
-    body.push_str(&" ".repeat(40 << 20));
+    // Three copies of it fill the guarantee of the other tenant.
+    body.push_str(&" ".repeat(19 << 20));
     assert_eq!(fixture.post(PATHS[0], body, &[("x-api-key", "b")]).await.status, StatusCode::OK);
 }
 

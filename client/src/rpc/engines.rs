@@ -52,6 +52,16 @@ impl EngineRegistry {
         Ok(answer.epochs)
     }
 
+    /// Returns what a program that keeps prompts needs to erase them: the purge epochs and the maximum age of the client's
+    /// namespace. A node that lags may return earlier epochs than a previous call has.
+    ///
+    /// # Errors
+    /// [`CallError`]. A refusal with the reason `UnknownNamespace` means that the namespace was deleted.
+    pub async fn erasure_state(&self) -> Result<router::GetEpochsResponse, CallError> {
+        let call = async |channel, request| service(channel).get_epochs(request).await;
+        self.cluster.call_any(router::GetEpochsRequest::default(), None, RetryPolicy::FewNodes, call).await
+    }
+
     /// Lists the layouts that engines have registered under a served name in the client's namespace, the most recently
     /// used one first.
     ///

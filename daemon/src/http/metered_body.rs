@@ -127,7 +127,9 @@ impl<B> MeteredBody<B> {
         }
 
         let new_fields = std::mem::take(&mut self.message.new_fields);
-        body.grow(data.len() * BODY_FACTOR + new_fields * FIELD_BYTES);
+        // An application that takes the body over accounts for the decoded values itself.
+        let factor = if self.kind == BodyKind::HandedOver { 1 } else { BODY_FACTOR };
+        body.grow(data.len() * factor + new_fields * FIELD_BYTES);
         Ok(())
     }
 

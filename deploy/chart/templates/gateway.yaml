@@ -22,6 +22,11 @@
 {{- if not $settings.engine }}
   {{- fail "the gateway has no engine; set gateway.settings.engine, such as [vllm=dns+http://vllm:8000]" }}
 {{- end }}
+{{- $env := $gateway.extraEnv | default list }}
+{{- if and (dig "requests" "memory" "" ($gateway.resources | default dict)) (not $settings.memory) }}
+  {{- $request := dict "resourceFieldRef" (dict "resource" "requests.memory") }}
+  {{- $env = prepend $env (dict "name" "HEARTH_GATEWAY_MEMORY" "valueFrom" $request) }}
+{{- end }}
 {{- $scheme := ternary "HTTPS" "HTTP" (ne $gateway.tlsSecret "") }}
 apiVersion: v1
 kind: ConfigMap
@@ -67,7 +72,7 @@ spec:
       {{- include "hearth.selector" "gateway" | nindent 6 }}
   template:
     {{- /* A running gateway reloads all other settings. */}}
-    {{- $fixed := pick $settings "listen" "addr" "http_hosts" "tls_dir" "log_format" "engine_ca" "insecure" }}
+    {{- $fixed := pick $settings "listen" "addr" "http_hosts" "tls_dir" "log_format" "engine_ca" "insecure" "memory" }}
     {{- include "hearth.podBase" (dict "root" . "role" "gateway" "pod" $gateway "fixedSettings" $fixed) | nindent 4 }}
       # After SIGTERM, the gateway accepts requests for 5 s, and then waits at most 900 s for the running ones.
       terminationGracePeriodSeconds: 915
@@ -76,7 +81,7 @@ spec:
           image: {{ include "hearth.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           command: [hearth-gateway, --config, /etc/hearth/config/gateway.toml]
-          env: {{ toJson $gateway.extraEnv }}
+          env: {{ toJson $env }}
           ports:
             - {name: api, containerPort: 7500}
           livenessProbe:

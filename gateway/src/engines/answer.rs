@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::Response;
 use futures::TryStreamExt;
+use hearth_proto::json::count_values;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use serde::Deserialize;
@@ -19,7 +20,8 @@ use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
 use tokio_util::io::StreamReader;
 
 use super::{EngineBody, PendingRequest};
-use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, parse_bounded};
+use crate::memory::{MemoryReservation, VALUE_BYTES};
+use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, has_more_values, parse_bounded};
 
 /// Largest size of one server-sent event from an engine.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -29,6 +31,10 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 const BODY_VALUES_MAX: usize = 4 * JSON_VALUES_MAX;
 /// Largest size of embeddings, which the gateway does not parse: 2,048 vectors of 4,096 numbers have 180 MB.
 const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
+/// Memory up to which an answer that is not streamed needs no reservation, so that a full gateway loses no ordinary answer.
+const UNRESERVED_BYTES: usize = 1 << 20;
+/// Least free space in the buffer for each read of a body.
+const READ_BYTES: usize = 16 << 10;
 /// Limit of consecutive lines that add nothing to an answer, such as comments, empty events and unknown ones.
 const EMPTY_LINES_MAX: u32 = 65_536;
 /// Time between two chunks of an answer after which an engine counts as failed. It does not apply before the first
@@ -58,6 +64,8 @@ pub struct AnswerStream {
     empty_line_count: u32,
     /// Whether a choice has had a `finish_reason`, or the only chunk of an answer was read.
     has_finished: bool,
+    /// Grows with an answer that is not streamed. The short answers to the gateway's own requests need none.
+    pub memory: Option<MemoryReservation>,
     /// The body of embeddings. Their chunk has only the usage.
     pub embeddings: Vec<u8>,
 }
@@ -78,6 +86,7 @@ impl AnswerStream {
             held: VecDeque::new(),
             empty_line_count: 0,
             has_finished: false,
+            memory: None,
             embeddings: Vec::new(),
         }
     }
@@ -210,7 +219,10 @@ impl AnswerStream {
             return match data.trim() {
                 "[DONE]" if self.has_finished => Ok(None),
                 "[DONE]" => Err(engine.failed("ended an answer without a `finish_reason`")),
-                json => match parse_bounded(json.as_bytes(), JSON_VALUES_MAX) {
+                json if has_more_values(json.as_bytes(), JSON_VALUES_MAX) => {
+                    Err(ApiError::answer_too_large(format_args!("{JSON_VALUES_MAX} values in one event")))
+                }
+                json => match serde_json::from_str(json) {
                     Ok(event) => Ok(Some(event)),
                     Err(error) => Err(engine.failed(format_args!("sent an invalid event: {error}"))),
                 },
@@ -229,7 +241,13 @@ impl AnswerStream {
         }
         if self.protocol != Protocol::Embeddings {
             let body = self.read_to_end(BODY_BYTES_MAX).await?;
-            return parse_bounded(&body, BODY_VALUES_MAX).map_err(|error| self.invalid_answer(error));
+            let value_count = count_values(&body, None);
+            if value_count > BODY_VALUES_MAX {
+                return Err(ApiError::answer_too_large(format_args!("{BODY_VALUES_MAX} values")));
+            }
+            // The text exists as the body, as values, and as the body for the client.
+            reserve(self.memory.as_mut(), 3 * body.len() + value_count * VALUE_BYTES)?;
+            return serde_json::from_slice(&body).map_err(|error| self.invalid_answer(error));
         }
 
         let body = self.read_to_end(EMBEDDINGS_BYTES_MAX).await?;
@@ -248,15 +266,27 @@ impl AnswerStream {
         let engine = &self.request.engine;
         let mut body = Vec::new();
         let mut reader = self.lines.get_mut().take(bytes_max as u64);
-        let read = tokio::select! {
-            read = reader.read_to_end(&mut body) => read,
-            () = engine.abandoned.notified() => return Err(engine.stall_error()),
+        let memory = &mut self.memory;
+        let reading = async {
+            loop {
+                body.reserve(READ_BYTES);
+                match reader.read_buf(&mut body).await {
+                    Ok(0) => return Ok(()),
+                    Ok(_) => reserve(memory.as_mut(), body.len())?,
+                    Err(error) => {
+                        let problem = format!("sent an invalid answer: {error}");
+                        return Err(engine.error(ErrorKind::EngineDisconnected, problem));
+                    }
+                }
+            }
         };
-        if let Err(error) = read {
-            return Err(ApiError { kind: ErrorKind::EngineDisconnected, ..self.invalid_answer(error) });
-        }
+        let read: Result<(), ApiError> = tokio::select! {
+            read = reading => read,
+            () = engine.abandoned.notified() => Err(engine.stall_error()),
+        };
+        read?;
         if body.len() == bytes_max {
-            return Err(self.invalid_answer(format_args!("it has more than {bytes_max} bytes")));
+            return Err(ApiError::answer_too_large(format_args!("{bytes_max} bytes")));
         }
         Ok(body)
     }
@@ -279,15 +309,26 @@ impl AnswerStream {
         };
         match line {
             Some(Ok(line)) => Ok(line),
-            Some(Err(error)) => {
-                let kind = match error {
-                    LinesCodecError::Io(_) => ErrorKind::EngineDisconnected,
-                    LinesCodecError::MaxLineLengthExceeded => ErrorKind::EngineFailed,
-                };
-                Err(engine.error(kind, format_args!("failed within an answer: {error}")))
+            Some(Err(LinesCodecError::Io(error))) => {
+                Err(engine
+                    .error(ErrorKind::EngineDisconnected, format_args!("failed within an answer: {error}")))
+            }
+            Some(Err(LinesCodecError::MaxLineLengthExceeded)) => {
+                Err(ApiError::answer_too_large(format_args!("{EVENT_BYTES_MAX} bytes in one event")))
             }
             None => Err(engine.failed("ended the connection within an answer")),
         }
+    }
+}
+
+/// Changes the reservation of an answer that needs `size_bytes` of memory.
+fn reserve(memory: Option<&mut MemoryReservation>, size_bytes: usize) -> Result<(), ApiError> {
+    let Some(memory) = memory else { return Ok(()) };
+    match memory.resize(size_bytes.saturating_sub(UNRESERVED_BYTES)) {
+        Err(error) if error.kind == ErrorKind::TooLarge => {
+            Err(ApiError::answer_too_large("the memory that the gateway allows"))
+        }
+        result => result,
     }
 }
 

@@ -111,7 +111,8 @@ impl Attempts {
             if let ErrorKind::RateLimited { wait_s } = error.kind
                 && let Some(writer) = writer.as_deref_mut().filter(|writer| writer.has_responded())
             {
-                self.reserved_usage = Some(UnfinishedUsage::reserve(&prepared.tenant, tokens));
+                self.reserved_usage =
+                    Some(UnfinishedUsage::reserve(&prepared.tenant, estimate_charge(prepared, tokens)));
                 self.wait_for_allowance(Duration::from_secs(wait_s), clock, writer, answer).await?;
                 continue;
             }
@@ -141,10 +142,6 @@ impl Attempts {
         let placement = Arc::clone(&self.served.placement);
         let request = prepared.to_placement();
         let tenant = &prepared.tenant;
-        // The limits of running requests bound the memory of the others.
-        let is_extra = !placement.has_usable_engine(&self.filter) || placement.exceeds_request_limits(tenant);
-        let size_bytes = if is_extra { prepared.body_bytes.max(prepared.conversation.len()) } else { 0 };
-        let _memory = tenant.memory().reserve_waiting(size_bytes)?;
 
         loop {
             // Without an engine, pings are sent only if the response has begun already. A first ping would send the status
@@ -234,7 +231,7 @@ impl Attempts {
     /// Sends the request to the rank in `placed`, and waits for the first chunk of the answer. Reports the first token to
     /// the placement, so that requests that wait for this prompt continue.
     ///
-    /// The tenant is charged for `tokens`. `wait_max` is the time that the request may still wait. It applies if the engine
+    /// The engine computes `tokens` of the prompt, for which the tenant is charged. `wait_max` is the time that the request may still wait. It applies if the engine
     /// stalls and no other engine is available.
     async fn send(
         &mut self,
@@ -248,10 +245,11 @@ impl Attempts {
         tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
         let mut usage = match reserved_usage.take() {
             Some(usage) => usage,
-            None => UnfinishedUsage::begin(&prepared.tenant, tokens)?,
+            None => UnfinishedUsage::begin(&prepared.tenant, estimate_charge(prepared, tokens))?,
         };
-        usage.tokens = tokens;
         let is_streamed = prepared.request.is_streamed;
+        // If the client disconnects, only a stream has shown how much the engine has generated.
+        usage.tokens = if is_streamed { tokens } else { estimate_charge(prepared, tokens) };
 
         // An answer that is not streamed does not show its first token, for which other requests may wait. The token is
         // therefore reported at its expected time. This future never ends, so it does not end the attempt.
@@ -275,6 +273,13 @@ impl Attempts {
         };
         let (stream, first) = match began {
             Ok(began) => began,
+            Err(error) if matches!(error.kind, ErrorKind::AnswerTooLarge | ErrorKind::MemoryFull) => {
+                // The engine reports its usage at the end of the body, which is not read.
+                if !is_streamed {
+                    usage.tokens = usage.tokens.saturating_add(prepared.choice_tokens_max);
+                }
+                return Err(error);
+            }
             Err(error) => {
                 // Tenants do not pay for refusals and failures of engines.
                 usage.tokens = 0;
@@ -362,6 +367,12 @@ impl Attempts {
             format!("no engine for the model {} is available{cause}; retry later", self.served.name);
         ApiError { message, kind: ErrorKind::Overloaded }
     }
+}
+
+/// Returns the tokens that a request is charged until the engine reports its usage: the `prompt_tokens` that are computed, and
+/// the longest output of all choices but one. A request can thus overdraw its tenant's allowance by only one answer.
+fn estimate_charge(prepared: &EngineRequest, prompt_tokens: usize) -> usize {
+    prepared.choice_tokens_max.saturating_mul(prepared.request.choices - 1).saturating_add(prompt_tokens)
 }
 
 /// Returns the error for a request that has reached its limit in the queue.

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::prediction::Prompt;
 use crate::fleet::ServedModel;
+use crate::memory::Provenance;
 use crate::protocols::GenerateRequest;
 use crate::protocols::hints::MarkerPosition;
 use crate::sessions::SessionTurn;
@@ -50,6 +51,7 @@ pub(super) struct HintedRequest<'a> {
     pub(super) tenant: &'a Arc<Tenant>,
     pub(super) tokens: &'a Arc<[u32]>,
     pub(super) cache_salt: Option<&'a str>,
+    pub(super) provenance: &'a Provenance,
     /// The earlier prompts of its session that no request will continue.
     pub(super) ended: &'a [Uuid],
     /// Whether its own prompt has turned out to be the last one of its conversation.
@@ -208,7 +210,7 @@ impl BlockHints {
                 tokens: Arc::clone(request.tokens),
                 own_from,
             };
-            served_prompts.insert(id, Arc::new(prompt));
+            served_prompts.insert(id, Arc::new(prompt), request.provenance);
         }
 
         let demoted_from = self.demoted_from(request.is_last);

@@ -11,13 +11,14 @@ use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
 use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
 use crate::fleet::ServedModel;
+use crate::memory::Provenance;
 use crate::placement::{PlacedRequest, PlacementRequest};
 use crate::protocols::conversation::ItemContent;
 use crate::protocols::{
     Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, StopReason, Usage,
 };
 use crate::sessions::{PromptSource, SessionTurn};
-use crate::tenants::{MediaScope, Tenant};
+use crate::tenants::{MediaScope, RequestMemory, Tenant};
 
 /// Words with which vLLM and SGLang refuse media for a model that reads only text.
 const TEXT_ONLY_ERRORS: [&str; 2] = ["is not a multimodal model", "only supports text input"];
@@ -26,8 +27,9 @@ const TEXT_ONLY_ERRORS: [&str; 2] = ["is not a multimodal model", "only supports
 pub struct EngineRequest {
     /// The request of the client, with its restored conversation.
     pub request: GenerateRequest,
-    /// The size of the client's body.
-    pub body_bytes: usize,
+    pub(super) memory: RequestMemory,
+    /// Decides when the gateway erases what it keeps of the request.
+    pub(super) provenance: Provenance,
     pub(super) served: Arc<ServedModel>,
     pub(super) tenant: Arc<Tenant>,
     pub(super) policy: Arc<Policy>,
@@ -44,6 +46,8 @@ pub struct EngineRequest {
     pub(super) hints: BlockHints,
     /// Length of the longest prefix that should be retained, whether or not the budget has admitted it.
     pub(super) retained_tokens: usize,
+    /// The most tokens that one choice can have.
+    pub(super) choice_tokens_max: usize,
 }
 
 /// What happens to the client's limit of the length of an answer.
@@ -76,6 +80,11 @@ fn request_all_events(engine: &Engine, body: &mut EngineBody<'_>) {
 }
 
 impl EngineRequest {
+    pub(super) fn predictor(&self) -> Predictor<'_> {
+        let Self { request, served, tenant, policy, provenance, .. } = self;
+        Predictor { served, tenant, request, provenance, rewrites: policy.rewrites }
+    }
+
     /// Sends the request to the rank on which it is `placed`, and returns the stream of the answer with its first chunk.
     ///
     /// After three kinds of refusals, the request is changed and sent to the rank again. If the limit of the answer does
@@ -99,7 +108,7 @@ impl EngineRequest {
             if placed.has_unknown_blocks && self.prompt.is_exact {
                 request_all_events(&rank.engine, &mut body);
             }
-            let error = match begin_answer(rank, body).await {
+            let error = match begin_answer(rank, body, &self.tenant).await {
                 Ok(began) => return Ok(began),
                 Err(error) => error,
             };
@@ -184,6 +193,7 @@ impl EngineRequest {
             tenant: &self.tenant,
             tokens: &self.prompt.tokens,
             cache_salt: self.request.hints.cache_salt.as_deref(),
+            provenance: &self.provenance,
             ended: &self.turn.ended,
             is_last,
         });
@@ -248,9 +258,7 @@ impl EngineRequest {
     /// Updates the JSON that the engine receives after the conversation has changed. The predicted tokens stay those of
     /// the original conversation, and are marked as not exact.
     pub(super) fn encode_conversation(&mut self) {
-        let Self { served, tenant, request, policy, .. } = &*self;
-        let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
-        self.conversation = predictor.input(&request.conversation).to_json();
+        self.conversation = self.predictor().input(&self.request.conversation).to_json();
         self.prompt.is_exact = false;
     }
 
@@ -285,6 +293,7 @@ impl EngineRequest {
             parent: self.parent.as_deref(),
             is_first_turn,
             hints: &self.request.hints,
+            choices: self.request.choices,
             output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
             tokens_over_retention_budget: self.hints.retention.excess_tokens,
         }
@@ -371,12 +380,14 @@ impl EngineRequest {
     }
 }
 
-/// Sends a body to a rank, and returns the answer with its first chunk.
+/// Sends a body to a rank, and returns the answer with its first chunk. A large answer counts against the memory of `tenant`.
 async fn begin_answer(
     rank: &EngineRank,
     body: EngineBody<'_>,
+    tenant: &Tenant,
 ) -> Result<(AnswerStream, Option<Value>), ApiError> {
     let mut stream = rank.generate(body).await?;
+    stream.memory = Some(tenant.open_reservation());
     let first = stream.first().await?;
     Ok((stream, first))
 }

@@ -289,10 +289,10 @@ impl Gateway {
         let request = &prepared.request;
         let memory = prepared.tenant.memory();
         for call in answer.calls() {
-            memory.calls.record(call);
+            memory.calls.record(call, &prepared.provenance);
         }
         if request.reply.is_stored {
-            memory.stored.store(answer, request);
+            memory.stored.store(answer, request, &prepared.provenance);
         }
         memory.sessions.record_response(request, &answer.id, &prepared.session);
     }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use super::attempts::POLL_INTERVAL;
 use super::block_hints::BlockHints;
 use super::engine_request::EngineRequest;
-use super::prediction::{Predictor, Prompt};
+use super::prediction::{Prompt, RenderedPrompt};
 use crate::fleet::{Fleet, ServedModel};
 use crate::placement::{EngineFilter, PlacementRequest};
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
@@ -67,15 +67,16 @@ pub(super) fn prepare_in_background(fleet: &Arc<Fleet>, mut prepared: EngineRequ
     tokio::spawn(async move { prepare(&fleet, prepared, prefetch_at).await });
 }
 
-/// Carries out the hints for the next turn, within the tenant's memory. The conversation of `prepared` has that turn.
-async fn prepare(fleet: &Fleet, prepared: EngineRequest, prefetch_at: Instant) {
+/// Carries out the hints for the next turn, if the gateway has memory to spare. The conversation of `prepared` has that turn.
+async fn prepare(fleet: &Fleet, mut prepared: EngineRequest, prefetch_at: Instant) {
     let computes = prepared.request.hints.computes_next_prompt;
     let prefetches = prepared.request.hints.wants_prefetch();
     let next_turn = prepared.turn.next_turn.clone();
     let tenant = Arc::clone(&prepared.tenant);
+    prepared.memory.release();
     // The conversation exists twice: as items, and as JSON.
-    let text_memory = tenant.memory().reserve_for_hint(2 * prepared.conversation.len());
-    let token_memory = tenant.memory().reserve_for_hint(size_of_val(&*prepared.prompt.tokens));
+    let text_memory = tenant.reserve_spare(prepared.memory.parsed_bytes() + prepared.conversation.len());
+    let token_memory = tenant.reserve_spare(size_of_val(&*prepared.prompt.tokens));
     if text_memory.is_none() || token_memory.is_none() {
         if computes {
             count_prefill("over_budget");
@@ -86,9 +87,7 @@ async fn prepare(fleet: &Fleet, prepared: EngineRequest, prefetch_at: Instant) {
         return;
     }
 
-    let Ok(prefill) = tokio::task::spawn_blocking(move || SpeculativePrefill::predict(prepared)).await else {
-        return;
-    };
+    let Ok(prefill) = SpeculativePrefill::predict(prepared).await else { return };
     let prefetch = Prefetch::of(&prefill.prepared, prefetch_at);
     let computing = async {
         if computes {
@@ -106,11 +105,12 @@ async fn prepare(fleet: &Fleet, prepared: EngineRequest, prefetch_at: Instant) {
 }
 
 impl SpeculativePrefill {
-    /// Predicts the next prompt from a request whose conversation has the next turn already. Blocks the thread.
-    fn predict(mut prepared: EngineRequest) -> Self {
+    /// Predicts the next prompt from a request whose conversation has the next turn already.
+    async fn predict(mut prepared: EngineRequest) -> Result<Self, ApiError> {
         let request = &mut prepared.request;
         request.fields.retain(|name, _| TEMPLATE_FIELDS.contains(&name.as_str()));
         request.is_streamed = false;
+        request.choices = 1;
         // Work in advance must not overtake requests.
         let priority = request.hints.precedence.priority.min(0);
         request.hints.precedence = Precedence { priority, ..Precedence::default() };
@@ -120,9 +120,19 @@ impl SpeculativePrefill {
             if is_prewarm { std::mem::take(&mut prepared.hints.retention) } else { Retention::default() };
         prepared.hints = BlockHints::in_background(retention);
 
-        let EngineRequest { served, tenant, request, policy, turn, .. } = &prepared;
-        let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
-        let (conversation, prompt) = predictor.predict(turn.findings().source);
+        prepared.conversation = Vec::new();
+
+        let tenant = Arc::clone(&prepared.tenant);
+        let render_bytes = prepared.memory.render_bytes();
+        let render = move || Ok((prepared.predictor().render(prepared.turn.findings().source), prepared));
+        let (rendered, prepared) = tenant.queue_preparation(render_bytes).run(render).await?;
+        rendered.run_in_turn(&tenant, render_bytes, move |rendered| Ok(Self::new(prepared, rendered))).await
+    }
+
+    /// Replaces the prompt of the previous request by the `rendered` one. Blocks the thread.
+    fn new(prepared: EngineRequest, rendered: RenderedPrompt) -> Self {
+        let is_prewarm = prepared.request.hints.is_prewarm;
+        let (conversation, prompt) = prepared.predictor().tokenize(rendered);
         let pairs = prompt.tokens.iter().zip(prepared.prompt.tokens.iter());
         let known_tokens = if is_prewarm { 0 } else { pairs.take_while(|(a, b)| a == b).count() };
         let new_tokens = prompt.tokens.len() - known_tokens;
@@ -209,6 +219,7 @@ impl Prefetch {
             // The turn is then recorded under the whole conversation alone.
             is_first_turn: true,
             hints,
+            choices: 1,
             output_tokens: None,
             tokens_over_retention_budget: 0,
         };

@@ -1,4 +1,7 @@
 //! The prediction of the tokens that an engine renders for a request. Placement and hints use it, and engines never see it.
+//!
+//! A prompt is first rendered, which shows how much of its text is new. It then waits for the memory to tokenize that text. A
+//! long conversation with one new message therefore counts as a short prompt.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -8,10 +11,11 @@ use rustc_hash::FxBuildHasher;
 use serde_json::{Map, Value};
 
 use crate::fleet::ServedModel;
-use crate::model::{ChatInput, LONG_PROMPT_BYTES, Model, PROMPT_BYTES_MAX};
+use crate::memory::{JOB_BYTES, Provenance, run_blocking};
+use crate::model::{ChatInput, PROMPT_BYTES_MAX, SplitPrompt, TOKENIZER_FACTOR};
 use crate::protocols::chat::template_arguments;
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolDefinition};
-use crate::protocols::{ErrorKind, GenerateRequest};
+use crate::protocols::{ApiError, ErrorKind, GenerateRequest};
 use crate::sessions::PromptSource;
 use crate::tenants::{MediaScope, Tenant};
 
@@ -37,6 +41,37 @@ pub(super) struct Prompt {
     pub(super) is_late: bool,
     /// The time that the tokenizer or the engine took.
     pub(super) tokenization: Duration,
+    /// The memory of the gateway's tokenizer for which the prompt has waited.
+    tokenizer_bytes: usize,
+}
+
+/// A prompt that is ready to be tokenized.
+pub(super) struct RenderedPrompt {
+    /// The conversation as JSON for the engine; empty for completions and embeddings.
+    conversation: Vec<u8>,
+    text: PromptText,
+    method: TokenizeMethod,
+    /// Whether the right tokens of the text are exactly those that the engine counts.
+    is_whole: bool,
+}
+
+/// The JSON whose tokens are predicted.
+enum PromptText {
+    /// The conversation that the engine receives.
+    Conversation,
+    /// The conversation with texts in place of its media.
+    WithoutMedia(Vec<u8>),
+    /// The prompt of a completion or of embeddings.
+    Plain(Vec<u8>),
+}
+
+/// How a prompt gets its tokens.
+enum TokenizeMethod {
+    /// The client has sent them.
+    Given(Arc<[u32]>),
+    Files(SplitPrompt),
+    Engine,
+    Estimate,
 }
 
 /// The result of asking an engine for the tokens of a prompt.
@@ -50,7 +85,13 @@ enum EngineTokens {
 
 impl Prompt {
     fn new(tokens: Arc<[u32]>, source: PromptSource, tokenization: Duration) -> Self {
-        Self { tokens, source, is_exact: source != PromptSource::Estimate, is_late: false, tokenization }
+        let is_exact = source != PromptSource::Estimate;
+        Self { tokens, source, is_exact, is_late: false, tokenization, tokenizer_bytes: 0 }
+    }
+
+    /// Returns the prompt of a request that has not been tokenized yet.
+    pub(super) fn unknown() -> Self {
+        Self::new(Arc::new([]), PromptSource::Estimate, Duration::ZERO)
     }
 
     /// Converts a position in the predicted `tokens` to a position in the engine's prompt, for use in hints. The
@@ -61,11 +102,47 @@ impl Prompt {
     }
 }
 
+impl RenderedPrompt {
+    /// Waits until the prompt may be tokenized, and then runs `work` on a thread that may block. `work` calls
+    /// [`Predictor::tokenize`], and may use `render_bytes` of memory to measure prefixes.
+    pub(super) async fn run_in_turn<T: Send + 'static>(
+        mut self,
+        tenant: &Tenant,
+        render_bytes: usize,
+        work: impl FnOnce(Self) -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        if matches!(self.method, TokenizeMethod::Engine) {
+            // A slow engine must not occupy the budget of all tenants, so this thread has permits of its own.
+            if let Ok(thread) = Arc::clone(&tenant.memory().tokenizing).try_acquire_owned()
+                && let Some(memory) = tenant.reserve_spare(render_bytes)
+            {
+                return run_blocking((thread, memory), move || work(self)).await;
+            }
+            self.method = TokenizeMethod::Estimate;
+        }
+        tenant.queue_preparation(render_bytes + self.tokenizer_bytes()).run(move || work(self)).await
+    }
+
+    fn tokenizer_bytes(&self) -> usize {
+        let TokenizeMethod::Files(text) = &self.method else { return 0 };
+        text.new_segment_lengths().sum::<usize>() * TOKENIZER_FACTOR
+    }
+
+    const fn source(&self) -> PromptSource {
+        match self.method {
+            TokenizeMethod::Files(_) => PromptSource::Files,
+            TokenizeMethod::Given(_) | TokenizeMethod::Engine => PromptSource::Engine,
+            TokenizeMethod::Estimate => PromptSource::Estimate,
+        }
+    }
+}
+
 /// Predicts the prompts of one request. Its methods block the thread.
 pub(super) struct Predictor<'a> {
     pub(super) served: &'a ServedModel,
     pub(super) tenant: &'a Tenant,
     pub(super) request: &'a GenerateRequest,
+    pub(super) provenance: &'a Provenance,
     /// Whether messages are changed for the template.
     pub(super) rewrites: bool,
 }
@@ -84,28 +161,33 @@ impl Predictor<'_> {
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 
-    /// Returns the conversation as JSON for the engine, and the tokens that the engine is expected to render from it. The
-    /// JSON is empty for completions and embeddings.
-    ///
-    /// The sources of tokens are tried in the order of [`PromptSource`], beginning with `first_source`.
-    pub(super) fn predict(&self, first_source: PromptSource) -> (Vec<u8>, Prompt) {
+    /// Encodes the conversation for the engine, and prepares its text for the first source of tokens that can take it. The
+    /// sources are tried in the order of [`PromptSource`], beginning with `first_source`.
+    pub(super) fn render(&self, first_source: PromptSource) -> RenderedPrompt {
         let GenerateRequest { conversation, fields, .. } = self.request;
         if !self.request.protocol.has_conversation() {
-            return (Vec::new(), self.predict_plain(first_source));
+            return self.render_plain(first_source);
         }
 
         let input = self.input(conversation);
         let json = input.to_json();
-        let has_media = conversation.has_media();
-        let mut prompt = if has_media {
-            self.predict_without_media(conversation.clone(), fields, first_source)
-        } else {
-            self.tokenize(Some(input), &json, fields, first_source)
-        };
-        if has_media || UNPREDICTED_FIELDS.iter().any(|name| fields.contains_key(*name)) {
-            prompt.is_exact = false;
+        if conversation.has_media() {
+            drop(input);
+            let rendered = self.render_without_media(conversation.clone(), fields, first_source);
+            return RenderedPrompt { conversation: json, ..rendered };
         }
-        (json, prompt)
+        RenderedPrompt {
+            method: self.choose_method(Some(input), json.len(), fields, first_source),
+            conversation: json,
+            text: PromptText::Conversation,
+            is_whole: !UNPREDICTED_FIELDS.iter().any(|name| fields.contains_key(*name)),
+        }
+    }
+
+    /// Returns the conversation as JSON for the engine, and the tokens that the engine is expected to render from it. The
+    /// JSON is empty for completions and embeddings. Call it within [`RenderedPrompt::run_in_turn`].
+    pub(super) fn tokenize(&self, rendered: RenderedPrompt) -> (Vec<u8>, Prompt) {
+        self.tokenize_with(rendered, &self.request.fields)
     }
 
     /// Returns the length in tokens of a prefix of the `prompt`, so that hints can refer to it. The prefix consists of
@@ -171,22 +253,32 @@ impl Predictor<'_> {
         // The prefix is rendered without the start of an answer, because the prompt has further messages there.
         fields.shift_remove("continue_final_message");
         fields.insert("add_generation_prompt".into(), false.into());
-        let predicted = self.predict_without_media(prefix, &fields, prompt.source);
+        let rendered = self.render_without_media(prefix, &fields, prompt.source);
+        if rendered.source() != prompt.source {
+            return None;
+        }
+        // A prefix usually has no more new text than its prompt. If it has, it must not wait for memory on this thread.
+        let missing_bytes = rendered.tokenizer_bytes().saturating_sub(prompt.tokenizer_bytes + JOB_BYTES);
+        let turn = (missing_bytes > 0).then(|| self.tenant.queue_preparation(missing_bytes));
+        if turn.as_ref().is_some_and(|turn| !turn.is_started()) {
+            return None;
+        }
+        let (_, predicted) = self.tokenize_with(rendered, &fields);
         if predicted.source != prompt.source {
             return None;
         }
         Some(predicted.tokens.iter().zip(prompt.tokens.iter()).take_while(|(a, b)| a == b).count())
     }
 
-    /// Predicts the tokens of a conversation in which a text stands in for each image or file, because only the engine
+    /// Renders a conversation in which a text stands in for each image or file, because only the engine
     /// can tokenize media. The text repeats a digest of the medium, so that equal media yield equal tokens and different
     /// media do not.
-    fn predict_without_media(
+    fn render_without_media(
         &self,
         mut conversation: Conversation,
         fields: &Map<String, Value>,
         first_source: PromptSource,
-    ) -> Prompt {
+    ) -> RenderedPrompt {
         let mut media_count = 0;
         let mut stand_in = |media: &Value| {
             media_count += 1;
@@ -200,84 +292,120 @@ impl Predictor<'_> {
 
         let input = self.input(&conversation);
         let json = input.to_json();
-        self.tokenize(Some(input), &json, fields, first_source)
+        let method = self.choose_method(Some(input), json.len(), fields, first_source);
+        RenderedPrompt {
+            conversation: Vec::new(),
+            text: PromptText::WithoutMedia(json),
+            method,
+            is_whole: false,
+        }
     }
 
-    /// Predicts the tokens for a request without a conversation, that is, a completion or embeddings. A prompt that
-    /// consists of token ids is used as it is. The result never counts as exact.
-    fn predict_plain(&self, first_source: PromptSource) -> Prompt {
+    /// Renders a request without a conversation, that is, a completion or embeddings. A prompt that consists of token ids
+    /// is used as it is. Its tokens never count as exact.
+    fn render_plain(&self, first_source: PromptSource) -> RenderedPrompt {
         let fields = &self.request.fields;
         let prompt =
             ["prompt", "input", "messages"].iter().find_map(|name| fields.get(*name)).unwrap_or(&Value::Null);
-        if let Some(tokens) = token_ids(prompt) {
-            return Prompt { is_exact: false, ..Prompt::new(tokens, PromptSource::Engine, Duration::ZERO) };
-        }
-
-        // Only the engine knows which special tokens it adds to a text. Embeddings and batches are not worth a request to it.
-        let is_single_text = fields.get("prompt").is_some_and(Value::is_string);
-        let first_source = if is_single_text { first_source } else { PromptSource::Estimate };
-        let predicted = self.tokenize(None, prompt.to_string().as_bytes(), fields, first_source);
-        Prompt { is_exact: false, ..predicted }
+        let mut json = Vec::new();
+        let method = if let Some(tokens) = token_ids(prompt) {
+            TokenizeMethod::Given(tokens)
+        } else {
+            json = prompt.to_string().into_bytes();
+            // Only the engine knows which special tokens it adds to a text. Embeddings and batches are not worth a request to it.
+            let is_single_text = fields.get("prompt").is_some_and(Value::is_string);
+            let first_source = if is_single_text { first_source } else { PromptSource::Estimate };
+            self.choose_method(None, json.len(), fields, first_source)
+        };
+        RenderedPrompt { conversation: Vec::new(), text: PromptText::Plain(json), method, is_whole: false }
     }
 
-    /// Returns the tokens of a prompt from the first source that succeeds: the gateway's copy of the model's files, the
-    /// engine's `/tokenize`, or an estimate from the bytes. Sources before `first_source` are skipped, and a very long
-    /// prompt is always estimated.
+    /// Returns the first source that can take a prompt: the gateway's copy of the model's files, the engine's `/tokenize`,
+    /// or an estimate from the bytes. Sources before `first_source` are skipped, and a very long prompt is always estimated.
     ///
-    /// For a conversation, `input` has its messages and tools, and `json` is their encoding. For a plain prompt, `input`
-    /// is `None` and `json` is the prompt.
-    fn tokenize(
+    /// `input` has the messages and tools of a conversation, and is `None` for a plain prompt.
+    fn choose_method(
         &self,
         input: Option<ChatInput>,
-        json: &[u8],
+        json_bytes: usize,
         fields: &Map<String, Value>,
         first_source: PromptSource,
-    ) -> Prompt {
-        let conversation = if input.is_some() { json } else { &[] };
-        let is_too_long = json.len() > 2 * PROMPT_BYTES_MAX;
-        let first_source = if is_too_long { PromptSource::Estimate } else { first_source };
-        let mut began = Instant::now();
-
-        if first_source == PromptSource::Files
-            && let Some(files) = &self.served.files
-        {
-            let is_long = json.len() > LONG_PROMPT_BYTES;
-            // A tenant's long prompts are tokenized one at a time, because the tokenizer needs much memory for each.
-            let _long_prompt_turn =
-                if is_long { Some(self.tenant.memory().long_prompt.lock()) } else { None };
-            let text = input.and_then(|input| render(files, input, fields));
-            // The wait for the lock and the rendering do not count as tokenization.
-            began = Instant::now();
-            let salt = self.request.hints.cache_salt.as_deref().unwrap_or_default();
-            if let Some(text) = text
-                && let Ok(tokens) = files.tokenize(&text, salt)
-            {
-                return Prompt::new(tokens, PromptSource::Files, began.elapsed());
-            }
+    ) -> TokenizeMethod {
+        if first_source == PromptSource::Estimate || json_bytes > 2 * PROMPT_BYTES_MAX {
+            return TokenizeMethod::Estimate;
         }
+        if first_source == PromptSource::Files
+            && let Some(input) = input
+            && let Some(text) = self.render_with_files(input, fields)
+        {
+            return TokenizeMethod::Files(text);
+        }
+        TokenizeMethod::Engine
+    }
+
+    /// Returns the text of a prompt. Returns `None` without the model's files, if the template refuses the conversation, or
+    /// if the tokenizer would need more memory than its budget has.
+    fn render_with_files(&self, input: ChatInput, fields: &Map<String, Value>) -> Option<SplitPrompt> {
+        let files = self.served.files.as_ref()?;
+        let text = match files.render(input, fields) {
+            Ok(text) => text,
+            Err(error) => {
+                tracing::debug!("cannot render a prompt: {error:#}");
+                return None;
+            }
+        };
+        let memory = &self.tenant.gateway_memory;
+        let salt = self.request.hints.cache_salt.as_deref().unwrap_or_default();
+        let split = files.split(&text, salt, &memory.segments)?;
+        // Segments are tokenized one after the other.
+        let peak_bytes = split.new_segment_lengths().max().unwrap_or_default() * TOKENIZER_FACTOR;
+        (peak_bytes <= memory.preparation.job_bytes_max()).then_some(split)
+    }
+
+    /// Implements [`tokenize`](Self::tokenize) for a prompt that was rendered with `fields`. The tokens are estimated if their
+    /// source fails.
+    fn tokenize_with(&self, rendered: RenderedPrompt, fields: &Map<String, Value>) -> (Vec<u8>, Prompt) {
+        let began = Instant::now();
+        let source = rendered.source();
+        let tokenizer_bytes = rendered.tokenizer_bytes();
+        let RenderedPrompt { conversation, text, method, is_whole } = rendered;
+        let json = match &text {
+            PromptText::Conversation => &conversation,
+            PromptText::WithoutMedia(json) | PromptText::Plain(json) => json,
+        };
 
         let mut is_late = false;
-        if first_source <= PromptSource::Engine {
-            match self.tokenize_on_engine(conversation, fields) {
-                EngineTokens::Received(tokens) => {
-                    return Prompt::new(tokens, PromptSource::Engine, began.elapsed());
-                }
-                EngineTokens::Late => is_late = true,
-                EngineTokens::Unavailable => {}
+        let tokens = match method {
+            TokenizeMethod::Given(tokens) => Some(tokens),
+            TokenizeMethod::Files(split) => {
+                let files = self.served.files.as_ref().expect("the files have rendered the prompt");
+                files.tokenize(split, &self.tenant.gateway_memory.segments, self.provenance).ok()
             }
-        }
+            TokenizeMethod::Engine => {
+                // A plain prompt is among the fields.
+                let messages: &[u8] = if matches!(text, PromptText::Plain(_)) { &[] } else { json };
+                match self.tokenize_on_engine(messages, fields) {
+                    EngineTokens::Received(tokens) => Some(tokens),
+                    EngineTokens::Late => {
+                        is_late = true;
+                        None
+                    }
+                    EngineTokens::Unavailable => None,
+                }
+            }
+            TokenizeMethod::Estimate => None,
+        };
 
-        let tokens = estimate_tokens(json);
-        Prompt { is_late, ..Prompt::new(tokens, PromptSource::Estimate, began.elapsed()) }
+        let prompt = match tokens {
+            Some(tokens) => Prompt::new(tokens, source, began.elapsed()),
+            None => Prompt::new(estimate_tokens(json), PromptSource::Estimate, began.elapsed()),
+        };
+        (conversation, Prompt { is_exact: prompt.is_exact && is_whole, is_late, tokenizer_bytes, ..prompt })
     }
 
     /// Asks the least busy of the tenant's engines for the tokens of a prompt, and blocks the thread until that engine
     /// answers or the request times out.
     fn tokenize_on_engine(&self, conversation: &[u8], fields: &Map<String, Value>) -> EngineTokens {
-        // The limit keeps a tenant from occupying all threads while an engine is slow.
-        let Ok(_permit) = self.tenant.memory().tokenizing.try_acquire() else {
-            return EngineTokens::Unavailable;
-        };
         let Some(engine) = self.served.tokenizing_engine(&self.tenant.settings.engines) else {
             return EngineTokens::Unavailable;
         };
@@ -290,17 +418,6 @@ impl Predictor<'_> {
                 EngineTokens::Late
             }
             Err(_) => EngineTokens::Unavailable,
-        }
-    }
-}
-
-/// Returns the text of a prompt; `None`, with a line in the debug log, if the template refuses the conversation.
-fn render(files: &Model, input: ChatInput, fields: &Map<String, Value>) -> Option<String> {
-    match files.render(input, fields) {
-        Ok(text) => Some(text),
-        Err(error) => {
-            tracing::debug!("cannot render a prompt: {error:#}");
-            None
         }
     }
 }

@@ -1,52 +1,147 @@
 //! Prepares a request for an engine: keeps its conversation stable, predicts its prompt and decides its hints.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use axum::http::HeaderMap;
 use hearth_proto::json::count_values;
-use serde_json::Value;
 
 use super::block_hints::{BlockHints, prefixes_to_retain};
 use super::engine_request::EngineRequest;
 use super::omitted_media::OmittedMedia;
-use super::prediction::Predictor;
+use super::prediction::{Predictor, Prompt, RenderedPrompt};
 use super::{Gateway, Policy, record_stage};
 use crate::fleet::ServedModel;
+use crate::memory::Provenance;
 use crate::model::PROMPT_BYTES_MAX;
 use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX};
-use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, check_media_urls, parse_json};
+use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, check_media_urls};
 use crate::sessions::{PromptSource, SessionFindings, remove_attribution, session_name};
-use crate::tenants::Tenant;
+use crate::tenants::{ParsedBody, RequestBody, RequestMemory, Tenant};
 
 /// The budget of a tenant in tokens until the capacity of the store is known, if its engines report no context window.
 const FIRST_BUDGET_TOKENS: usize = 128 << 10;
+/// The context window that limits the length of a choice if the engines report none.
+const WINDOW_TOKENS_DEFAULT: usize = 128 << 10;
 /// Limit of the JSON values in the arguments of all calls. Each value is at least two tokens of the prompt.
 const ARGUMENT_VALUES_MAX: usize = 1 << 19;
 /// Limit of the names of unknown fields that are logged.
 const IGNORED_FIELDS_MAX: usize = 64;
 
+/// A request with its model and its whole conversation.
+struct RestoredRequest {
+    request: GenerateRequest,
+    served: Arc<ServedModel>,
+    tenant: Arc<Tenant>,
+    policy: Arc<Policy>,
+    memory: RequestMemory,
+    provenance: Provenance,
+}
+
+/// A request that is recorded in its session, and whose prompt waits to be tokenized.
+struct BegunTurn {
+    /// The request without its prompt and its hints.
+    prepared: EngineRequest,
+    rendered: RenderedPrompt,
+    render_time: Duration,
+}
+
+impl RestoredRequest {
+    fn predictor(&self) -> Predictor<'_> {
+        let Self { request, served, tenant, policy, provenance, .. } = self;
+        Predictor { served, tenant, request, provenance, rewrites: policy.rewrites }
+    }
+
+    /// Renders and tokenizes the prompt, beginning with `first_source`.
+    async fn predict(self: &Arc<Self>, first_source: PromptSource) -> Result<Prompt, ApiError> {
+        let render_bytes = self.memory.render_bytes();
+        let restored = Arc::clone(self);
+        let turn = self.tenant.queue_preparation(render_bytes);
+        let rendered = turn.run(move || Ok(restored.predictor().render(first_source))).await?;
+
+        let restored = Arc::clone(self);
+        let tokenize = move |rendered| Ok(restored.predictor().tokenize(rendered));
+        let (_, prompt) = rendered.run_in_turn(&self.tenant, render_bytes, tokenize).await?;
+        Ok(prompt)
+    }
+}
+
 impl Gateway {
-    /// Parses the JSON body of a client's request. In the Responses protocol, references to the tenant's stored items are
-    /// replaced by these items. Unknown fields are logged and ignored.
+    /// Turns the body of a request into the request for an engine: restores its conversation, records it in its session,
+    /// predicts the tokens of its prompt, and decides which blocks are retained or demoted. Retained prefixes are charged
+    /// to the tenant's budget.
+    ///
+    /// Parsing, rendering and tokenizing each wait for their memory, which only the step before can determine.
     ///
     /// # Errors
-    /// [`ApiError`]: the request is invalid.
-    pub fn parse(
+    /// [`ApiError`]: the request is invalid, or exceeds a limit of its tenant.
+    pub async fn prepare(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        body: RequestBody,
+        headers: HeaderMap,
+        tenant: Arc<Tenant>,
+    ) -> Result<EngineRequest, ApiError> {
+        let body = body.parse(protocol, &tenant).await?;
+        let render_bytes = body.memory.render_bytes();
+
+        let gateway = Arc::clone(self);
+        let turn = tenant.queue_preparation(render_bytes);
+        let begin = move || Self::begin_turn(gateway.read_request(protocol, body, &headers, tenant)?);
+        let BegunTurn { prepared, rendered, render_time } = turn.run(begin).await?;
+
+        let gateway = Arc::clone(self);
+        let tenant = Arc::clone(&prepared.tenant);
+        let finish = move |rendered| gateway.add_prompt(prepared, rendered, render_time);
+        rendered.run_in_turn(&tenant, render_bytes, finish).await
+    }
+
+    /// Returns the number of tokens in the prompt of a request, as an engine counts them if one can.
+    ///
+    /// # Errors
+    /// As [`prepare`](Self::prepare).
+    pub async fn count_tokens(
+        self: &Arc<Self>,
+        protocol: Protocol,
+        body: RequestBody,
+        tenant: Arc<Tenant>,
+    ) -> Result<usize, ApiError> {
+        let body = body.parse(protocol, &tenant).await?;
+        let gateway = Arc::clone(self);
+        let turn = tenant.queue_preparation(body.memory.render_bytes());
+        let read = move || gateway.read_request(protocol, body, &HeaderMap::new(), tenant);
+        let restored = Arc::new(turn.run(read).await?);
+
+        let mut prompt = restored.predict(PromptSource::Engine).await?;
+        // If no engine has counted, the model's files are still more precise than the estimate.
+        if prompt.source == PromptSource::Estimate && restored.served.files.is_some() {
+            prompt = restored.predict(PromptSource::Files).await?;
+        }
+        Ok(prompt.tokens.len())
+    }
+
+    /// Reads the request in a body, and [restores](Self::restore) it. In the Responses protocol, references to the tenant's
+    /// stored items are replaced by these items. Unknown fields are logged and ignored.
+    fn read_request(
         &self,
         protocol: Protocol,
-        body: &[u8],
-        tenant: &Tenant,
-    ) -> Result<GenerateRequest, ApiError> {
+        body: ParsedBody,
+        headers: &HeaderMap,
+        tenant: Arc<Tenant>,
+    ) -> Result<RestoredRequest, ApiError> {
         let began = Instant::now();
-        let mut body: Value = parse_json(body)
-            .map_err(|error| ApiError::invalid(format!("the body is not valid JSON: {error}")))?;
+        let policy = self.policy();
+        let ParsedBody { mut json, memory, mut provenance, parse_time } = body;
         if protocol == Protocol::Responses {
-            tenant.memory().stored.resolve_references(&mut body)?;
+            tenant.memory().stored.resolve_references(&mut json, &mut provenance)?;
         }
-        let request = GenerateRequest::parse(protocol, body, &self.policy().passed_fields)?;
+        let mut request = GenerateRequest::parse(protocol, json, &policy.passed_fields)?;
         self.report_ignored_fields(&request.ignored);
-        record_stage("parse", began.elapsed());
-        Ok(request)
+        request.hints.read_headers(headers);
+
+        let served = self.restore(&mut request, &mut provenance, &tenant, &policy)?;
+        record_stage("parse", parse_time + began.elapsed());
+        Ok(RestoredRequest { request, served, tenant, policy, memory, provenance })
     }
 
     /// Counts the unknown fields of a request, and logs those that the log has not named yet.
@@ -68,22 +163,13 @@ impl Gateway {
         }
     }
 
-    /// Turns a parsed request into the request for an engine: restores its conversation, records it in its session,
-    /// predicts the tokens of its prompt, and decides which blocks are retained or demoted. Retained prefixes are charged
-    /// to the tenant's budget.
-    ///
-    /// Blocks the thread for some milliseconds, or until an engine has tokenized the prompt.
-    ///
-    /// # Errors
-    /// [`ApiError`]: the request is invalid.
-    pub fn prepare(
-        &self,
-        mut request: GenerateRequest,
-        tenant: Arc<Tenant>,
-    ) -> Result<EngineRequest, ApiError> {
+    /// Admits the choices of a request, records the request in its session, and renders its prompt.
+    fn begin_turn(restored: RestoredRequest) -> Result<BegunTurn, ApiError> {
         let began = Instant::now();
-        let policy = self.policy();
-        let served = self.restore(&mut request, &tenant, &policy)?;
+        let RestoredRequest { mut request, served, tenant, policy, memory, provenance } = restored;
+        let choice_tokens_max =
+            request.choice_tokens_max(served.context_tokens.unwrap_or(WINDOW_TOKENS_DEFAULT));
+        tenant.admit_choices(request.choices, choice_tokens_max.saturating_mul(request.choices - 1))?;
         // A prewarm may end with calls whose tools are still running.
         if policy.rewrites && !request.hints.is_prewarm {
             request.conversation.pair_results()?;
@@ -104,9 +190,40 @@ impl Gateway {
         let omitted_media = OmittedMedia::of(&request.conversation);
         avoid_known_refusals(&mut request, &omitted_media, turn.findings());
 
-        let predictor =
-            Predictor { served: &served, tenant: &tenant, request: &request, rewrites: policy.rewrites };
-        let (conversation, prompt) = predictor.predict(turn.findings().source);
+        let prepared = EngineRequest {
+            request,
+            memory,
+            provenance,
+            served,
+            tenant,
+            policy,
+            session,
+            parent,
+            turn,
+            omitted_media,
+            conversation: Vec::new(),
+            prompt: Prompt::unknown(),
+            hints: BlockHints::default(),
+            retained_tokens: 0,
+            choice_tokens_max,
+        };
+        let rendered = prepared.predictor().render(prepared.turn.findings().source);
+        Ok(BegunTurn { prepared, rendered, render_time: began.elapsed() })
+    }
+
+    /// Completes a request with the tokens of its `rendered` prompt, and with its hints.
+    fn add_prompt(
+        &self,
+        mut prepared: EngineRequest,
+        rendered: RenderedPrompt,
+        render_time: Duration,
+    ) -> Result<EngineRequest, ApiError> {
+        let began = Instant::now();
+        let (conversation, prompt) = prepared.predictor().tokenize(rendered);
+        prepared.memory.hold_beside_request(conversation.len() + size_of_val(&*prompt.tokens))?;
+
+        let predictor = prepared.predictor();
+        let EngineRequest { request, served, tenant, policy, session, turn, .. } = &prepared;
         if prompt.is_late {
             turn.update_findings(|findings| findings.source = PromptSource::Estimate);
         }
@@ -115,56 +232,26 @@ impl Gateway {
         // Without nodes, the engines have no connector that uses hints, and vLLM warns about each of them.
         let sends_hints = served.placement.has_router() && request.protocol != Protocol::Embeddings;
         let mut hints =
-            if sends_hints { BlockHints::new(&request, &turn, prefix_tokens) } else { BlockHints::default() };
+            if sends_hints { BlockHints::new(request, turn, prefix_tokens) } else { BlockHints::default() };
         // A prewarm that no engine computes stores nothing.
         let is_computed = !request.hints.is_prewarm || request.hints.computes_next_prompt;
         let prefixes = if is_computed {
-            prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens)
+            prefixes_to_retain(request, prompt.tokens.len(), prefix_tokens)
         } else {
             Vec::new()
         };
         let retained_tokens = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
         if sends_hints {
-            let tokens_max = self.count_budget_tokens(&tenant, &served, &policy);
+            let tokens_max = self.count_budget_tokens(tenant, served, policy);
             let scope = (&served.name, &request.hints.cache_salt);
             hints.retention =
                 self.budgets.admit(&tenant.name, &served.base, tokens_max, scope, &prompt.tokens, prefixes);
         }
-        served.placement.end_prompts(&session, &turn.ended);
+        served.placement.end_prompts(session, &turn.ended);
 
         record_stage("tokenize", prompt.tokenization);
-        record_stage("render", began.elapsed().saturating_sub(prompt.tokenization));
-        Ok(EngineRequest {
-            request,
-            served,
-            tenant,
-            policy,
-            session,
-            parent,
-            turn,
-            omitted_media,
-            conversation,
-            prompt,
-            hints,
-            retained_tokens,
-            body_bytes: 0,
-        })
-    }
-
-    /// Returns the number of tokens in the prompt of a request, as an engine counts them if one can. Blocks the thread.
-    ///
-    /// # Errors
-    /// As [`prepare`](Self::prepare).
-    pub fn count_tokens(&self, mut request: GenerateRequest, tenant: &Tenant) -> Result<usize, ApiError> {
-        let policy = self.policy();
-        let served = self.restore(&mut request, tenant, &policy)?;
-        let predictor = Predictor { served: &served, tenant, request: &request, rewrites: policy.rewrites };
-        let (_, mut prompt) = predictor.predict(PromptSource::Engine);
-        // If no engine has counted, the model's files are still more precise than the estimate.
-        if prompt.source == PromptSource::Estimate && served.files.is_some() {
-            (_, prompt) = predictor.predict(PromptSource::Files);
-        }
-        Ok(prompt.tokens.len())
+        record_stage("render", render_time + began.elapsed().saturating_sub(prompt.tokenization));
+        Ok(EngineRequest { conversation, prompt, hints, retained_tokens, ..prepared })
     }
 
     /// Finds the model of a request, and completes and checks the request before its prompt is predicted.
@@ -175,14 +262,16 @@ impl Gateway {
     fn restore(
         &self,
         request: &mut GenerateRequest,
+        provenance: &mut Provenance,
         tenant: &Tenant,
         policy: &Policy,
     ) -> Result<Arc<ServedModel>, ApiError> {
         let served = self.model(&request.model, tenant)?;
         request.model.clone_from(&served.name);
+        provenance.add_model(&served.base);
 
         if let Some(previous) = request.reply.previous_response.clone() {
-            tenant.memory().stored.resume(&previous, request)?;
+            tenant.memory().stored.resume(&previous, request, provenance)?;
         }
         if request.protocol.has_conversation() && request.conversation.items.is_empty() {
             return Err(ApiError::invalid("the conversation is empty; send at least one message"));

@@ -184,7 +184,7 @@ fn predicts_tokens(files: &Model, engine_tokens: &[Option<Arc<[u32]>>]) -> bool 
     for (script, expected) in COMPARED.iter().zip(engine_tokens) {
         let Some(expected) = expected else { continue };
         let Ok(text) = files.render(compared_input(script), &Map::new()) else { return false };
-        let Ok(predicted) = files.tokenize(&text, "") else { return false };
+        let Ok(predicted) = files.tokenizer.encode_uncached(&text) else { return false };
         if predicted != *expected {
             return false;
         }

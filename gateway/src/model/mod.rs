@@ -15,16 +15,15 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use crate::memory::{Provenance, SegmentCache};
 pub use check::TemplateCheck;
 pub use rewrite::Rewrites;
 use template::Template;
 use tokenizer::CachedTokenizer;
+pub use tokenizer::{SplitPrompt, TOKENIZER_FACTOR};
 
-/// Limit of the text that the gateway tokenizes. A million tokens have about 5 MB, and tokenizers need over 100 bytes for
-/// each byte.
+/// Limit of the text that the gateway tokenizes. A million tokens have about 5 MB.
 pub(crate) const PROMPT_BYTES_MAX: usize = 8 << 20;
-/// A tenant's prompts above this length are tokenized one at a time (INV-BOUND).
-pub(crate) const LONG_PROMPT_BYTES: usize = 1 << 20;
 
 /// The files of a model, without its weights.
 pub struct Model {
@@ -76,14 +75,23 @@ impl Model {
         self.template.render(input, fields)
     }
 
-    /// Returns the tokens of a text. The tokenizer caches parts of earlier texts, but shares them only between texts with
-    /// the same `salt`, which is the cache salt of the request.
+    /// Cuts the text of a prompt into segments, and takes the tokens of known ones from the `cache`. Only texts with the
+    /// same `salt`, which is the cache salt of the request, share segments. Returns `None` for a text above 8 MiB.
+    pub fn split(&self, text: &str, salt: &str, cache: &SegmentCache) -> Option<SplitPrompt> {
+        (text.len() <= PROMPT_BYTES_MAX).then(|| self.tokenizer.look_up(text, salt, cache))
+    }
+
+    /// Returns the tokens of a prompt, and adds its new segments to the `cache`.
     ///
     /// # Errors
-    /// The text is longer than 8 MiB, or the tokenizer fails.
-    pub fn tokenize(&self, text: &str, salt: &str) -> anyhow::Result<Arc<[u32]>> {
-        anyhow::ensure!(text.len() <= PROMPT_BYTES_MAX, "the prompt has more than {PROMPT_BYTES_MAX} bytes");
-        self.tokenizer.encode(text, salt)
+    /// The tokenizer fails.
+    pub fn tokenize(
+        &self,
+        prompt: SplitPrompt,
+        cache: &SegmentCache,
+        provenance: &Provenance,
+    ) -> anyhow::Result<Arc<[u32]>> {
+        self.tokenizer.encode(prompt, cache, provenance)
     }
 }
 

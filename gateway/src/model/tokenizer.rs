@@ -10,21 +10,30 @@ use std::sync::Arc;
 use aho_corasick::{AhoCorasick, MatchKind};
 use anyhow::Context;
 use dynamo_renderer::dynamo_tokenizers::{HuggingFaceTokenizer, create_tokenizer_from_file, traits};
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
 use serde::Deserialize;
 use serde_json::Value;
+use uuid::Uuid;
 
-/// Memory for the tokens of known segments. A session with 100,000 tokens needs 0.5 MB.
-const CACHE_BYTES: u64 = 512 << 20;
-/// Memory of an entry besides its tokens.
-const ENTRY_BYTES: usize = 256;
+use crate::memory::{Provenance, SegmentCache};
+
+/// Bytes of memory that a tokenizer needs for each byte of a segment.
+pub const TOKENIZER_FACTOR: usize = 128;
 /// A segment includes further markers until it has this length, so that a prompt needs few entries.
 const SEGMENT_BYTES_MIN: usize = 256;
 /// The file of a tokenizer in the format of Hugging Face.
 const HUGGING_FACE_FILE: &str = "tokenizer.json";
 /// Files with a tokenizer, in the order in which they are tried.
 const FILES: [&str; 3] = [HUGGING_FACE_FILE, "tiktoken.model", "tokenizer.model"];
+
+/// The text of a prompt, of which only the new segments remain to be tokenized.
+pub struct SplitPrompt {
+    segments: Vec<Segment>,
+}
+
+enum Segment {
+    Known(Arc<[u32]>),
+    New { key: blake3::Hash, text: String },
+}
 
 /// Turns texts into tokens.
 pub(super) struct CachedTokenizer {
@@ -33,7 +42,8 @@ pub(super) struct CachedTokenizer {
     finder: AhoCorasick,
     /// The markers, in the order of the finder's patterns.
     markers: Vec<Marker>,
-    segments: Cache<blake3::Hash, Arc<[u32]>>,
+    /// Separates its cached segments from those of other tokenizers.
+    id: Uuid,
 }
 
 /// A text with a token of its own.
@@ -51,6 +61,16 @@ struct Marker {
     single_word: bool,
 }
 
+impl SplitPrompt {
+    /// Returns the length in bytes of each segment that has to be tokenized.
+    pub fn new_segment_lengths(&self) -> impl Iterator<Item = usize> {
+        self.segments.iter().filter_map(|segment| match segment {
+            Segment::Known(_) => None,
+            Segment::New { text, .. } => Some(text.len()),
+        })
+    }
+}
+
 impl CachedTokenizer {
     /// Reads the tokenizer of the model in a folder.
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
@@ -66,30 +86,56 @@ impl CachedTokenizer {
         let finder = AhoCorasick::builder()
             .match_kind(MatchKind::LeftmostLongest)
             .build(markers.iter().map(|marker| &marker.content))?;
-
-        let segments = Cache::builder()
-            .max_capacity(CACHE_BYTES)
-            .weigher(|_, tokens: &Arc<[u32]>| (ENTRY_BYTES + size_of_val(&**tokens)) as u32)
-            // The default policy prefers the segments of ended sessions, which were used often, to new ones.
-            .eviction_policy(EvictionPolicy::lru())
-            .build();
-        Ok(Self { tokenizer, finder, markers, segments })
+        Ok(Self { tokenizer, finder, markers, id: Uuid::new_v4() })
     }
 
-    /// Returns the tokens of a text. The text is cut into segments, and only segments that are not in the cache are
-    /// tokenized.
+    /// Cuts a text into segments, and takes the tokens of the known ones from the `cache`.
     ///
     /// Texts with different values of `salt` share no cached segments, because the duration of a request would otherwise
     /// reveal the prompts of other tenants (INV-TENANT).
-    pub(super) fn encode(&self, text: &str, salt: &str) -> anyhow::Result<Arc<[u32]>> {
-        let salt = blake3::hash(salt.as_bytes());
-        let mut parts = Vec::new();
+    pub(super) fn look_up(&self, text: &str, salt: &str, cache: &SegmentCache) -> SplitPrompt {
+        let scope = blake3::Hasher::new().update(self.id.as_bytes()).update(salt.as_bytes()).finalize();
+        let mut segments = Vec::new();
         for segment in self.split(text) {
-            let key = blake3::keyed_hash(salt.as_bytes(), segment.as_bytes());
-            let tokens = self.segments.try_get_with(key, || self.encode_segment(segment));
-            parts.push(tokens.map_err(|error| anyhow::anyhow!("{error}"))?);
+            let key = blake3::keyed_hash(scope.as_bytes(), segment.as_bytes());
+            segments.push(match cache.get(&key) {
+                Some(cached) => Segment::Known(cached.value),
+                None => Segment::New { key, text: segment.to_owned() },
+            });
+        }
+        SplitPrompt { segments }
+    }
+
+    /// Returns the tokens of a prompt, and adds its new segments to the `cache`.
+    pub(super) fn encode(
+        &self,
+        prompt: SplitPrompt,
+        cache: &SegmentCache,
+        provenance: &Provenance,
+    ) -> anyhow::Result<Arc<[u32]>> {
+        let mut parts = Vec::new();
+        for segment in prompt.segments {
+            match segment {
+                Segment::Known(tokens) => parts.push(tokens),
+                Segment::New { key, text } => {
+                    // Another request may have tokenized the segment while this one has waited.
+                    if let Some(cached) = cache.get(&key) {
+                        parts.push(cached.value);
+                        continue;
+                    }
+                    let tokens = self.encode_segment(&text)?;
+                    cache.insert(key, Arc::clone(&tokens), provenance);
+                    parts.push(tokens);
+                }
+            }
         }
         Ok(parts.concat().into())
+    }
+
+    /// Returns the tokens that [`encode`](Self::encode) would, without a cache.
+    pub(super) fn encode_uncached(&self, text: &str) -> anyhow::Result<Arc<[u32]>> {
+        let parts = self.split(text).into_iter().map(|segment| self.encode_segment(segment));
+        Ok(parts.collect::<anyhow::Result<Vec<_>>>()?.concat().into())
     }
 
     /// Tokenizes a segment without the cache.
@@ -160,10 +206,13 @@ fn read_optional_json(path: &Path) -> Option<Value> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Instant;
+
     use proptest::prelude::*;
     use serde_json::{Map, json};
 
     use super::*;
+    use crate::memory::GatewayMemory;
 
     const MARKERS: [&str; 7] = ["<s>", "<right>", "<left>", "<word>", "<late>", "<s><s>", "a<s"];
 
@@ -192,27 +241,33 @@ mod tests {
     #[test]
     fn segments_have_the_tokens_of_the_whole_text() {
         let cached = tokenizer();
+        let cache = GatewayMemory::default().segments;
+        let provenance = Provenance::new(Instant::now());
         let long = "b".repeat(SEGMENT_BYTES_MIN);
         let pieces: Vec<String> =
             MARKERS.into_iter().chain([" ", "\n", "a", &long]).map(String::from).collect();
         proptest!(|(pieces in prop::collection::vec(prop::sample::select(pieces), 0..40))| {
             let text = pieces.concat();
             let whole = cached.tokenizer.encode(&text).expect("tokens");
-            prop_assert_eq!(&*cached.encode(&text, "").expect("tokens"), whole.token_ids());
+            let tokens = cached.encode(cached.look_up(&text, "", &cache), &cache, &provenance);
+            prop_assert_eq!(&*tokens.expect("tokens"), whole.token_ids());
         });
     }
 
     #[test]
-    fn a_turn_adds_only_its_own_segment_unless_the_salt_differs() {
-        let cached = tokenizer();
-        let entries_after = |turns: usize, salt: &str| {
-            let turn = |number| format!("<s>{number}{}", "b".repeat(SEGMENT_BYTES_MIN));
-            cached.encode(&(0..turns).map(turn).collect::<String>(), salt).expect("tokens");
-            cached.segments.iter().count()
-        };
-        assert_eq!(
-            [entries_after(10, "one"), entries_after(11, "one"), entries_after(11, "two")],
-            [10, 11, 22]
-        );
+    fn a_turn_adds_only_its_own_segment_unless_the_salt_or_the_tokenizer_differs() {
+        let [first, second] = [tokenizer(), tokenizer()];
+        let cache = GatewayMemory::default().segments;
+        let turn = |number| format!("<s>{number}{}", "b".repeat(SEGMENT_BYTES_MIN));
+        for (tokenizer, turns, salt, new_count) in [
+            (&first, 10, "one", 10),
+            (&first, 11, "one", 1),
+            (&first, 11, "two", 11),
+            (&second, 11, "one", 11),
+        ] {
+            let prompt = tokenizer.look_up(&(0..turns).map(turn).collect::<String>(), salt, &cache);
+            assert_eq!(prompt.new_segment_lengths().count(), new_count);
+            tokenizer.encode(prompt, &cache, &Provenance::new(Instant::now())).expect("tokens");
+        }
     }
 }

@@ -16,7 +16,7 @@ use crate::tenants::Tenant;
 
 impl Placement {
     /// Sends the retentions and the demotion in `hints` for a prompt to the router, in the background. They are dropped
-    /// if the tenant's other hints take too much memory.
+    /// if the gateway has no memory to spare.
     pub fn send_hints(
         self: &Arc<Self>,
         tenant: &Arc<Tenant>,
@@ -29,7 +29,7 @@ impl Placement {
         let placement = Arc::clone(self);
         let tenant = Arc::clone(tenant);
         tokio::spawn(async move {
-            let Some(_memory) = tenant.memory().reserve_for_hint(size_bytes) else {
+            let Some(_memory) = tenant.reserve_spare(size_bytes) else {
                 return count_call("over_budget");
             };
             placement.call_hint(request).await;

@@ -94,6 +94,8 @@ pub struct PlacementRequest<'a> {
     pub is_first_turn: bool,
     /// What the client reports about the request, such as its priority.
     pub hints: &'a RequestHints,
+    /// The number of answers that the engine generates.
+    pub choices: usize,
     /// Limit of the answer in tokens.
     pub output_tokens: Option<u32>,
     /// The tokens by which the system prompt alone exceeds the tenant's retention budget.
@@ -626,6 +628,7 @@ mod tests {
             parent: None,
             is_first_turn: true,
             hints,
+            choices: 1,
             output_tokens: None,
             tokens_over_retention_budget: 0,
         }

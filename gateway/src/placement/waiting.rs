@@ -97,11 +97,6 @@ impl Placement {
         });
     }
 
-    /// Returns whether a new request of a tenant exceeds the engines' or the tenant's limit of running requests.
-    pub fn exceeds_request_limits(&self, tenant: &Tenant) -> bool {
-        self.queue.read().read(|requests| requests.exceeds_request_limits(&tenant.name, tenant.share()))
-    }
-
     /// Adds a request to the model's queue. It counts as running from the start of its turn until that is dropped.
     ///
     /// # Errors
@@ -118,6 +113,7 @@ impl Placement {
             share: tenant.share(),
             precedence: request.hints.precedence,
             engines: self.suitable_engines(request, filter),
+            choices: request.choices,
             uncached_tokens: new_tokens,
             new_tokens,
         };

@@ -135,10 +135,15 @@ fn shorten(value: impl ToString) -> String {
 /// Limit of the values in a JSON text of a client.
 pub(crate) const JSON_VALUES_MAX: usize = 1 << 20;
 
+/// Whether a JSON text has more than `values_max` values.
+pub(crate) fn has_more_values(json: &[u8], values_max: usize) -> bool {
+    // Each value has at least one byte, so a short text needs no count.
+    json.len() > values_max && hearth_proto::json::count_values(json, None) > values_max
+}
+
 /// Parses JSON of a client or an engine, unless it has more than `values_max` values.
 pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize) -> serde_json::Result<T> {
-    // Each value has at least one byte, so a short text needs no count.
-    if json.len() > values_max && hearth_proto::json::count_values(json, None) > values_max {
+    if has_more_values(json, values_max) {
         return Err(serde::de::Error::custom(format!("it has more than {values_max} values")));
     }
     serde_json::from_slice(json)

@@ -28,7 +28,7 @@ use serde_json::{Map, Value, json};
 
 use conversation::{Conversation, Part};
 pub use field_lists::is_own_field;
-pub(crate) use fields::{Fields, JSON_VALUES_MAX, parse_bounded, parse_json};
+pub(crate) use fields::{Fields, JSON_VALUES_MAX, has_more_values, parse_bounded, parse_json};
 use hints::RequestHints;
 pub use media_urls::{MediaHost, check_media_urls};
 pub use output::{Answer, AnswerItem, OutputEvent, OutputReader, StopReason, Usage};
@@ -110,6 +110,8 @@ pub struct GenerateRequest {
     pub conversation: Conversation,
     /// The other fields that the engine receives, such as sampling parameters and `tool_choice`.
     pub fields: Map<String, Value>,
+    /// The number of answers that the engine generates; at least 1.
+    pub choices: usize,
     /// Whether the client wants events and not one body.
     pub is_streamed: bool,
     /// Whether the effort `none` in `fields` stands for `thinking: disabled` of Messages, which every model must accept.
@@ -154,6 +156,7 @@ impl GenerateRequest {
             model,
             conversation: Conversation::default(),
             fields: Map::new(),
+            choices: 1,
             is_streamed: wants_stream && protocol != Protocol::Embeddings,
             disables_thinking: false,
             hints,
@@ -172,6 +175,7 @@ impl GenerateRequest {
         }
         request.ignored =
             field_lists::pass_on(fields.into_map(), protocol, also_passed, &mut request.fields)?;
+        request.choices = request.count_choices()?;
 
         if !protocol.has_conversation() {
             request.hints.is_prewarm = false;
@@ -190,6 +194,43 @@ impl GenerateRequest {
             ));
         }
         Ok(request)
+    }
+
+    /// Returns the number of answers that the fields ask for: `n` or `best_of` for each prompt of a batch.
+    fn count_choices(&self) -> Result<usize, ApiError> {
+        let mut per_prompt = 1;
+        for name in ["n", "best_of"] {
+            let Some(value) = self.fields.get(name).filter(|value| !value.is_null()) else { continue };
+            // Engines would also convert "8" and 8.0 to a number, which the tenant's limits would then miss.
+            let count = value.as_u64().filter(|count| *count > 0);
+            let count =
+                count.ok_or_else(|| ApiError::invalid(format!("`{name}` must be a whole number above 0")))?;
+            per_prompt = per_prompt.max(count);
+        }
+        let prompt_count = match self.fields.get("prompt") {
+            // A list of numbers has the token ids of one prompt.
+            Some(Value::Array(prompts)) => prompts.iter().filter(|prompt| is_prompt(prompt)).count().max(1),
+            _ => 1,
+        };
+
+        let choices = per_prompt.saturating_mul(prompt_count as u64);
+        if choices > CHOICES_MAX {
+            let message = format!("the request has {choices} choices; ask for at most {CHOICES_MAX}");
+            return Err(ApiError::invalid(message));
+        }
+        Ok(choices as usize)
+    }
+
+    /// Returns the most tokens that one choice can have, in a model with a context `window` of that many tokens.
+    pub fn choice_tokens_max(&self, window: usize) -> usize {
+        match self.max_tokens() {
+            _ if self.protocol == Protocol::Embeddings => 0,
+            Some(limit) => limit.min(window as u64) as usize,
+            None if self.protocol == Protocol::Completions && !self.fields.contains_key("max_tokens") => {
+                COMPLETION_TOKENS_DEFAULT
+            }
+            None => window,
+        }
     }
 
     /// If the client has sent `thinking: disabled`, requests the reasoning effort `low` in place of `none`, as vLLM does.
@@ -237,6 +278,15 @@ impl GenerateRequest {
     }
 }
 
+/// Whether an element of the field `prompt` is a whole prompt of a batch, and not a token id.
+fn is_prompt(element: &Value) -> bool {
+    element.is_string() || element.is_array()
+}
+
+/// Limit of the choices of a request, which is far more than an engine runs at a time.
+const CHOICES_MAX: u64 = 1 << 16;
+/// The `max_tokens` of a completion that omits the field, in OpenAI's API and in the engines.
+const COMPLETION_TOKENS_DEFAULT: usize = 16;
 /// The names of the limit of an answer's length, in the order of their precedence.
 const LIMIT_FIELDS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 
@@ -306,6 +356,10 @@ pub enum ErrorKind {
     NotFound,
     /// The body is too large.
     TooLarge,
+    /// The request has asked for a larger answer than the gateway passes on. Any engine would return such an answer.
+    AnswerTooLarge,
+    /// The gateway's memory for requests is full. Retry later; another engine would not help.
+    MemoryFull,
     /// The tenant has reached one of its limits.
     RateLimited {
         /// Seconds after which the client should try again.
@@ -342,7 +396,7 @@ impl ErrorKind {
     /// which includes failures of engines, because the gateway has made further attempts itself.
     pub const fn retry_after_s(self) -> Option<u64> {
         match self {
-            Self::Overloaded => Some(1),
+            Self::Overloaded | Self::MemoryFull => Some(1),
             Self::RateLimited { wait_s } => Some(wait_s),
             _ => None,
         }
@@ -351,13 +405,13 @@ impl ErrorKind {
     /// The field `type` of the error in Messages.
     const fn anthropic_type(self) -> &'static str {
         match self {
-            Self::InvalidRequest | Self::ContextFull => "invalid_request_error",
+            Self::InvalidRequest | Self::ContextFull | Self::AnswerTooLarge => "invalid_request_error",
             Self::Unauthorized => "authentication_error",
             Self::Forbidden => "permission_error",
             Self::NotFound => "not_found_error",
             Self::TooLarge => "request_too_large",
             Self::RateLimited { .. } => "rate_limit_error",
-            Self::Overloaded => "overloaded_error",
+            Self::Overloaded | Self::MemoryFull => "overloaded_error",
             Self::EngineFailed
             | Self::EngineUnreachable
             | Self::EngineDisconnected
@@ -370,6 +424,7 @@ impl ErrorKind {
     const fn openai_type(self) -> &'static str {
         match self {
             kind if kind.is_engine_failure() => "server_error",
+            Self::MemoryFull => "server_error",
             Self::Unauthorized => "authentication_error",
             Self::RateLimited { .. } => "rate_limit_exceeded",
             _ => "invalid_request_error",
@@ -381,6 +436,14 @@ impl ApiError {
     /// An error that the client can fix.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self { message: message.into(), kind: ErrorKind::InvalidRequest }
+    }
+
+    /// The error for an answer that exceeds a `limit`, such as "64 bytes".
+    pub(crate) fn answer_too_large(limit: impl std::fmt::Display) -> Self {
+        let message = format!(
+            "the request has an answer of more than {limit}; ask for fewer choices, inputs, tokens or log probabilities"
+        );
+        Self { message, kind: ErrorKind::AnswerTooLarge }
     }
 
     /// The error for a field that would change the answer, and that the gateway cannot pass on.
@@ -396,13 +459,15 @@ impl ApiError {
     /// The status code of a response with this error.
     pub const fn status(&self) -> StatusCode {
         match self.kind {
-            ErrorKind::InvalidRequest | ErrorKind::ContextFull => StatusCode::BAD_REQUEST,
+            ErrorKind::InvalidRequest | ErrorKind::ContextFull | ErrorKind::AnswerTooLarge => {
+                StatusCode::BAD_REQUEST
+            }
             ErrorKind::Unauthorized => StatusCode::UNAUTHORIZED,
             ErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
             ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             ErrorKind::RateLimited { .. } => StatusCode::TOO_MANY_REQUESTS,
-            ErrorKind::Overloaded => StatusCode::SERVICE_UNAVAILABLE,
+            ErrorKind::Overloaded | ErrorKind::MemoryFull => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::EngineFailed
             | ErrorKind::EngineUnreachable
             | ErrorKind::EngineDisconnected

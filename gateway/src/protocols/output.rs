@@ -254,7 +254,7 @@ impl OutputReader {
     /// the final ids of new tool calls into the `chunk`.
     ///
     /// # Errors
-    /// [`ErrorKind::EngineFailed`]: the answer is too long, or cannot be translated.
+    /// [`ErrorKind::AnswerTooLarge`], or [`ErrorKind::EngineFailed`] if the answer cannot be translated.
     pub fn read(&mut self, chunk: &mut Value, answer: &mut Answer) -> Result<Vec<OutputEvent>, ApiError> {
         let mut events = Vec::new();
         let Some(choice) = first_choice(chunk) else { return Ok(events) };
@@ -269,9 +269,8 @@ impl OutputReader {
         }
 
         if self.answer_bytes > ANSWER_BYTES_MAX || self.waiting.len() > WAITING_ITEMS_MAX {
-            let message =
-                format!("the engine sent an answer of more than {ANSWER_BYTES_MAX} bytes, or too many calls");
-            return Err(ApiError { message, kind: ErrorKind::EngineFailed });
+            let limit = format!("{ANSWER_BYTES_MAX} bytes or {WAITING_ITEMS_MAX} interleaved calls");
+            return Err(ApiError::answer_too_large(limit));
         }
         if self.is_translated && self.has_lost_output {
             let message = "the engine sent output that is neither text nor a call with a name".into();

@@ -687,7 +687,9 @@ impl EventEncoder for ResponsesEncoder {
     fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event> {
         // Codex repeats a request after a server error, but not after the code `invalid_prompt`.
         let code = match error.kind {
-            ErrorKind::InvalidRequest | ErrorKind::AttemptsExhausted => "invalid_prompt",
+            ErrorKind::InvalidRequest | ErrorKind::AnswerTooLarge | ErrorKind::AttemptsExhausted => {
+                "invalid_prompt"
+            }
             ErrorKind::ContextFull => CONTEXT_FULL_CODE,
             _ => "server_error",
         };

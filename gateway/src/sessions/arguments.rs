@@ -5,38 +5,37 @@
 
 use std::sync::Arc;
 
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
 use serde_json::Value;
 
+use crate::memory::{PromptCache, Provenance, SharedErasureRules};
 use crate::protocols::conversation::{Conversation, ItemContent, ToolCall};
 use crate::protocols::{JSON_VALUES_MAX, parse_bounded};
 
-/// Memory for the calls of all tenants.
-const BYTES_MAX: u64 = 64 << 20;
-/// Memory of an entry without its texts.
-const ENTRY_BYTES: usize = 256;
-
 /// The arguments of the latest calls, by the id of the call.
 pub struct GeneratedCalls {
-    arguments: Cache<String, Arc<str>>,
+    arguments: PromptCache<String, Arc<str>>,
 }
 
 impl GeneratedCalls {
-    /// Returns an empty table for one tenant. It may use the gateway's memory for tool calls divided by `shares`.
-    pub fn new(shares: u64) -> Self {
-        // LRU, because the library's default policy may refuse new entries when the cache is full.
-        let arguments = Cache::builder()
-            .max_capacity(BYTES_MAX / shares)
-            .eviction_policy(EvictionPolicy::lru())
-            .weigher(|id: &String, arguments: &Arc<str>| (ENTRY_BYTES + id.len() + arguments.len()) as u32)
-            .build();
-        Self { arguments }
+    /// Returns an empty table of at most `bytes_max` for one tenant.
+    pub fn new(bytes_max: usize, rules: &SharedErasureRules) -> Self {
+        Self {
+            arguments: PromptCache::new(
+                bytes_max,
+                |id: &String, text: &Arc<str>| id.len() + text.len(),
+                rules,
+            ),
+        }
     }
 
     /// Remembers the exact text of a generated call's arguments, for [`restore`](Self::restore).
-    pub fn record(&self, call: &ToolCall) {
-        self.arguments.insert(call.id.clone(), call.arguments.as_str().into());
+    pub fn record(&self, call: &ToolCall, provenance: &Provenance) {
+        self.arguments.insert(call.id.clone(), call.arguments.as_str().into(), provenance);
+    }
+
+    /// Removes the revoked calls, and returns their number.
+    pub fn erase_revoked(&self) -> usize {
+        self.arguments.erase_revoked()
     }
 
     /// Replaces the arguments of each tool call in a conversation by the exact text that the model generated, so that the
@@ -46,8 +45,8 @@ impl GeneratedCalls {
         for item in &mut conversation.items {
             let ItemContent::ToolCall(call) = &mut item.content else { continue };
             let Some(generated) = self.arguments.get(&call.id) else { continue };
-            if is_same_value(&generated, &call.arguments) {
-                call.arguments = generated.to_string();
+            if is_same_value(&generated.value, &call.arguments) {
+                call.arguments = generated.value.to_string();
             }
         }
     }

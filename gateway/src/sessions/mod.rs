@@ -24,12 +24,12 @@ use prefix::{PromptHistory, digests};
 pub use stored::StoredResponses;
 use tool_order::ToolOrder;
 
-/// Memory for sessions. One with 1,000 messages needs 10 KB.
-const BYTES_MAX: u64 = 128 << 20;
 /// Memory of a session without its tools and prompts.
 const SESSION_BYTES: usize = 1_024;
-/// Limit of the responses whose session is known. Each needs about 300 bytes.
-const RESPONSES_MAX: u64 = 1 << 16;
+/// Memory of the entry that records the session of a response.
+const RESPONSE_BYTES: u64 = 300;
+/// These entries get the memory for sessions divided by this.
+const RESPONSES_DIVISOR: u64 = 8;
 /// Time without a request after which a session is removed to free its memory. A later request with its name begins a new
 /// session.
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
@@ -109,17 +109,18 @@ pub struct SessionTurn {
 }
 
 impl Sessions {
-    /// Returns an empty table for one tenant. It may use the gateway's memory for sessions divided by `shares`.
-    pub fn new(shares: u64) -> Self {
+    /// Returns an empty table for one tenant. A session with 1,000 messages needs 10 KB of its `bytes_max`.
+    pub fn new(bytes_max: u64) -> Self {
+        let responses_bytes = bytes_max / RESPONSES_DIVISOR;
         // LRU, because the library's default policy may refuse new entries when the cache is full.
         let sessions = Cache::builder()
-            .max_capacity(BYTES_MAX / shares)
+            .max_capacity(bytes_max - responses_bytes)
             .eviction_policy(EvictionPolicy::lru())
             .weigher(|_, entry: &SessionEntry| entry.size_bytes)
             .time_to_idle(IDLE)
             .build();
         let responses = Cache::builder()
-            .max_capacity(RESPONSES_MAX / shares)
+            .max_capacity(responses_bytes / RESPONSE_BYTES)
             .eviction_policy(EvictionPolicy::lru())
             .build();
         Self { sessions, responses }
@@ -420,7 +421,7 @@ mod tests {
     #[test]
     fn long_sessions_displace_old_ones_when_the_memory_is_full() {
         const BYTES: u64 = 64 << 10;
-        let sessions = Sessions::new(BYTES_MAX / BYTES);
+        let sessions = Sessions::new(BYTES);
         let messages = vec![json!({ "role": "user", "content": "u" }); 1_000];
         let mut request =
             GenerateRequest::parse(Protocol::Chat, json!({ "model": "m", "messages": messages }), &[])

@@ -1,28 +1,22 @@
 //! The answers of Responses that clients read, continue or refer to by their ids.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use moka::policy::EvictionPolicy;
-use moka::sync::Cache;
 use serde_json::Value;
 
+use crate::memory::{CachedPrompt, PromptCache, Provenance, SharedErasureRules};
 use crate::protocols::conversation::{Item, ItemContent, Part};
 use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, StopReason};
 
-/// Memory of each of the two tables: the responses, and their output items.
-const BYTES_MAX: u64 = 256 << 20;
 /// Limit of the memory of the items to which one request refers.
 const REFERRED_BYTES_MAX: usize = 64 << 20;
-/// Time without a use after which an entry is removed. `docs/reference/gateway.md` promises clients a day.
-const IDLE: Duration = Duration::from_secs(24 * 3_600);
 
 /// The latest answers of a tenant.
 pub struct StoredResponses {
-    responses: Cache<String, Arc<StoredResponse>>,
+    responses: PromptCache<String, Arc<StoredResponse>>,
     /// The output items by their ids. They outlive their responses, which are a hundred times larger: a client that refers
     /// to items needs those of all its earlier turns.
-    items: Cache<String, Arc<Value>>,
+    items: PromptCache<String, Arc<Value>>,
 }
 
 struct StoredResponse {
@@ -32,23 +26,61 @@ struct StoredResponse {
 }
 
 impl StoredResponses {
-    /// Returns an empty table for one tenant. It may use the gateway's memory for stored responses divided by `shares`.
-    pub fn new(shares: u64) -> Self {
-        let bytes_max = BYTES_MAX / shares;
-        Self { responses: new_cache(bytes_max, response_bytes), items: new_cache(bytes_max, value_bytes) }
+    /// Returns empty tables for one tenant, with a limit for the responses and one for their output items.
+    pub fn new(responses_bytes_max: usize, items_bytes_max: usize, rules: &SharedErasureRules) -> Self {
+        Self {
+            responses: PromptCache::new(
+                responses_bytes_max,
+                |_, stored: &Arc<_>| response_bytes(stored),
+                rules,
+            ),
+            items: PromptCache::new(items_bytes_max, |_, item: &Arc<Value>| value_bytes(item), rules),
+        }
     }
 
-    fn find(&self, id: &str) -> Result<Arc<StoredResponse>, ApiError> {
+    /// Returns the memory of the stored response and the stored items that the body of a request refers to. The request
+    /// gets a copy of them.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]: an item is not stored, so the client has to send the item itself.
+    /// [`ErrorKind::TooLarge`]: the items are too large together, so the client has to send fewer references.
+    pub fn referred_bytes(&self, body: &Value) -> Result<usize, ApiError> {
+        let mut items_bytes = 0;
+        for reference in body["input"].as_array().into_iter().flatten().filter(|item| is_reference(item)) {
+            let Some(id) = reference["id"].as_str() else { continue };
+            items_bytes += value_bytes(&self.find_item(id)?.value);
+            if items_bytes > REFERRED_BYTES_MAX {
+                let message =
+                    format!("the referred items have more than {REFERRED_BYTES_MAX} bytes; send fewer");
+                return Err(ApiError { message, kind: ErrorKind::TooLarge });
+            }
+        }
+        let previous = body["previous_response_id"].as_str().and_then(|id| self.responses.get(id));
+        Ok(items_bytes + previous.map_or(0, |previous| response_bytes(&previous.value)))
+    }
+
+    fn find_item(&self, id: &str) -> Result<CachedPrompt<Arc<Value>>, ApiError> {
+        self.items.get(id).ok_or_else(|| not_stored("item", id))
+    }
+
+    fn find(&self, id: &str) -> Result<CachedPrompt<Arc<StoredResponse>>, ApiError> {
         self.responses.get(id).ok_or_else(|| not_stored("response", id))
     }
 
     /// Continues the stored response `id`: inserts its conversation, including its answer, before the input of the
-    /// `request`. The request's cache markers are moved accordingly.
+    /// `request`. The request's cache markers are moved accordingly, and its `provenance` includes that of the response.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: the response is not stored, so the client has to send the whole conversation.
-    pub fn resume(&self, id: &str, request: &mut GenerateRequest) -> Result<(), ApiError> {
-        let earlier = self.find(id)?;
+    pub fn resume(
+        &self,
+        id: &str,
+        request: &mut GenerateRequest,
+        provenance: &mut Provenance,
+    ) -> Result<(), ApiError> {
+        let stored = self.find(id)?;
+        provenance.include(&stored.provenance);
+        let earlier = stored.value;
         let items = &mut request.conversation.items;
         // The instructions of the new request stay in front.
         let input_start = items.iter().take_while(|item| item.message.is_none()).count();
@@ -57,24 +89,18 @@ impl StoredResponses {
         Ok(())
     }
 
-    /// Replaces each `item_reference` in the `input` of a request body by the stored output item with that id.
+    /// Replaces each `item_reference` in the `input` of a request body by the stored output item with that id. The request's
+    /// `provenance` includes that of the items. Call [`referred_bytes`](Self::referred_bytes) first, which limits their size.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: an item is not stored, so the client has to send the item itself.
-    /// [`ErrorKind::TooLarge`]: the items are too large together, so the client has to send fewer references.
-    pub fn resolve_references(&self, body: &mut Value) -> Result<(), ApiError> {
+    pub fn resolve_references(&self, body: &mut Value, provenance: &mut Provenance) -> Result<(), ApiError> {
         let Some(Value::Array(input)) = body.get_mut("input") else { return Ok(()) };
-        let mut referred_bytes = 0;
         for reference in input.iter_mut().filter(|item| is_reference(item)) {
             let Some(id) = reference["id"].as_str() else { continue };
-            let item = self.items.get(id).ok_or_else(|| not_stored("item", id))?;
-            referred_bytes += value_bytes(&item);
-            if referred_bytes > REFERRED_BYTES_MAX {
-                let message =
-                    format!("the referred items have more than {REFERRED_BYTES_MAX} bytes; send fewer");
-                return Err(ApiError { message, kind: ErrorKind::TooLarge });
-            }
-            *reference = Value::clone(&item);
+            let item = self.find_item(id)?;
+            provenance.include(&item.provenance);
+            *reference = Value::clone(&item.value);
         }
         Ok(())
     }
@@ -82,11 +108,11 @@ impl StoredResponses {
     /// Stores a complete answer, so that later requests can read it, refer to its output items, or continue it. The
     /// stored conversation has the input of the `request` and the answer, but neither the field `instructions` nor the
     /// tools.
-    pub fn store(&self, answer: &Answer, request: &GenerateRequest) {
+    pub fn store(&self, answer: &Answer, request: &GenerateRequest, provenance: &Provenance) {
         // Only answers of the Responses API are stored. Their body does not use the engine's JSON, so null stands for it.
         let body = request.to_body(answer, Value::Null);
         for (id, item) in output_items(&body) {
-            self.items.insert(id.to_owned(), Arc::new(item.clone()));
+            self.items.insert(id.to_owned(), Arc::new(item.clone()), provenance);
         }
 
         // A call that the limit has cut off gets no result, and would make every continuation invalid.
@@ -100,7 +126,7 @@ impl StoredResponses {
         // instructions when a later request continues the conversation.
         let generated_items = generated.iter().map(|item| Item::new(Some(0), item.into()));
         let conversation = input_items.chain(generated_items).collect();
-        self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }));
+        self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }), provenance);
     }
 
     /// Returns the body of an answer.
@@ -108,7 +134,7 @@ impl StoredResponses {
     /// # Errors
     /// [`ErrorKind::NotFound`]
     pub fn read(&self, id: &str) -> Result<Value, ApiError> {
-        Ok(self.find(id)?.body.clone())
+        Ok(self.find(id)?.value.body.clone())
     }
 
     /// Removes an answer and its items.
@@ -118,21 +144,15 @@ impl StoredResponses {
     pub fn remove(&self, id: &str) -> Result<(), ApiError> {
         let stored = self.responses.remove(id).ok_or_else(|| not_stored("response", id))?;
         for (item_id, _) in output_items(&stored.body) {
-            self.items.invalidate(item_id);
+            self.items.remove(item_id);
         }
         Ok(())
     }
-}
 
-/// Returns a cache of at most `bytes_max`, in which each value weighs its `size_bytes`.
-fn new_cache<T: Send + Sync + 'static>(bytes_max: u64, size_bytes: fn(&T) -> usize) -> Cache<String, Arc<T>> {
-    Cache::builder()
-        .max_capacity(bytes_max)
-        .time_to_idle(IDLE)
-        .weigher(move |_: &String, value: &Arc<T>| u32::try_from(size_bytes(value)).unwrap_or(u32::MAX))
-        // LRU, because the library's default policy may refuse new entries when the cache is full.
-        .eviction_policy(EvictionPolicy::lru())
-        .build()
+    /// Removes the revoked responses and items, and returns their number.
+    pub fn erase_revoked(&self) -> usize {
+        self.responses.erase_revoked() + self.items.erase_revoked()
+    }
 }
 
 /// Whether an item of the input stands for a stored item.

@@ -19,6 +19,7 @@ use rustls::sign::CertifiedKey;
 use crate::engines::{SilenceLimits, crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
 use crate::gateway::{ModelAlias, Policy, PriorityOrder};
+use crate::memory::MEMORY_BYTES_MIN;
 use crate::placement::RankSettings;
 use crate::protocols::{MediaHost, is_own_field};
 use crate::tenants::{KeyFile, TenantSettings, Tenants};
@@ -117,6 +118,11 @@ pub struct Settings {
     // Larger shares than the default lower the hit rate of small caches (`bench/results/policy.md`).
     #[arg(long, value_name = "PERCENT", default_value = "5")]
     pub retained_percent: f64,
+    /// Memory that the gateway divides among requests, tokenizing and its caches; at least 1GiB. The default holds about 480
+    /// requests of 131,000 tokens. Further ones receive the status 503.
+    #[arg(long, value_name = "SIZE", env = "HEARTH_GATEWAY_MEMORY", default_value = "2GiB", help_heading = FIXED)]
+    #[arg(value_parser = parse_memory)]
+    pub memory: usize,
     /// Format of the log on standard error.
     #[arg(long, value_name = "FORMAT", env = "HEARTH_LOG_FORMAT", default_value = "text", help_heading = FIXED)]
     pub log_format: LogFormat,
@@ -132,6 +138,15 @@ pub struct Settings {
     /// Where the settings come from, to read them again.
     #[arg(skip)]
     pub(super) sources: SettingSources,
+}
+
+/// Parses the value of `--memory`.
+fn parse_memory(text: &str) -> Result<usize, String> {
+    let memory_bytes = usize::try_from(hearth_proto::size::parse(text)?).unwrap_or(usize::MAX);
+    if memory_bytes < MEMORY_BYTES_MIN {
+        return Err("the gateway needs at least 1GiB".into());
+    }
+    Ok(memory_bytes)
 }
 
 impl Settings {

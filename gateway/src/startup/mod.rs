@@ -1,6 +1,7 @@
 //! Starts and stops the gateway.
 
 pub mod config;
+mod purges;
 mod reload;
 
 use std::sync::Arc;
@@ -29,13 +30,13 @@ use tokio_util::sync::CancellationToken;
 use crate::engines::crypto_provider;
 use crate::fleet::Fleet;
 use crate::gateway::{Gateway, Policy};
+use crate::memory::GatewayMemory;
 use crate::server::{ServerState, routes};
+use crate::tenants::Tenants;
 use config::Settings;
 
 /// Largest number of client connections. With HTTP/1, each streamed answer needs a connection of its own.
 const CONNECTIONS_MAX: usize = 16_384;
-/// Memory for requests and answers in progress.
-const REQUEST_BYTES_MAX: usize = 1 << 30;
 /// Histogram buckets that OpenTelemetry recommends for the latency of models, in seconds.
 const BUCKETS_S: [f64; 14] =
     [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92];
@@ -72,6 +73,7 @@ pub async fn main() -> anyhow::Result<()> {
     tokio::spawn(aggregate_samples(prometheus.clone()));
 
     let listen = settings.listen;
+    let memory_bytes = settings.memory;
     let own_hosts = OwnHosts::new(settings.http_hosts.clone());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let (gateway, _tasks) = start(settings)?;
@@ -90,20 +92,21 @@ pub async fn main() -> anyhow::Result<()> {
     tracing::info!(address = %listener.local_addr()?, "ready for clients");
 
     tokio::select! {
-        () = http_server(public_tls).serve(listener, routes(state), refuse_connections) => Ok(()),
+        () = http_server(public_tls, memory_bytes).serve(listener, routes(state), refuse_connections) => Ok(()),
         () = end_requests.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
     }
 }
 
 /// Returns the HTTP server for clients with the gateway's limits. It serves HTTPS if there is `public_tls`.
-fn http_server(public_tls: Option<Arc<ServerConfig>>) -> HttpServer {
+fn http_server(public_tls: Option<Arc<ServerConfig>>, memory_bytes: usize) -> HttpServer {
     HttpServer {
         service: "gateway",
         tls: None,
         public_tls,
         protocol: ServedProtocol::Http,
         connections_max: CONNECTIONS_MAX,
-        request_bytes_max: REQUEST_BYTES_MAX,
+        // Bodies count here too while they arrive. The gateway's own budget is smaller, so that it refuses them with a status.
+        request_bytes_max: memory_bytes / 2,
         limits_read_bodies: true,
     }
 }
@@ -194,23 +197,27 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
             Some(Client::new(ClientConfig { tls, ..ClientConfig::new(seeds) })?)
         }
     };
-    let policy = settings.policy(settings.listen, &Policy::default())?;
+    let tenants = Tenants::new(Arc::new(GatewayMemory::new(settings.memory)));
+    let policy = settings.policy(settings.listen, &Policy { tenants, ..Policy::default() })?;
     let router_timeout =
         settings.router_timeout_ms.map(|timeout_ms| Duration::from_millis(timeout_ms.into()));
-    let fleet = Arc::new(Fleet::new(hearth, router_timeout));
+    let fleet = Arc::new(Fleet::new(hearth.clone(), router_timeout));
     let gateway = Arc::new(Gateway::new(Arc::clone(&fleet), policy));
 
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
-    let tasks = [
+    let mut tasks = vec![
         tokio::spawn(Arc::clone(&fleet).follow_cluster()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
         tokio::spawn(reload::follow_files(settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];
+    if let Some(hearth) = hearth {
+        tasks.push(tokio::spawn(purges::follow(Arc::clone(&gateway), hearth)).abort_handle());
+    }
     Ok((gateway, Tasks(tasks)))
 }
 
 /// The tasks of a gateway, which end when this is dropped.
-pub struct Tasks([AbortHandle; 3]);
+pub struct Tasks(Vec<AbortHandle>);
 
 impl Drop for Tasks {
     fn drop(&mut self) {

@@ -5,6 +5,7 @@ mod budget;
 mod key_file;
 mod media_names;
 mod memory;
+mod request_body;
 mod unfinished_usage;
 
 use std::collections::{BTreeMap, HashMap};
@@ -16,18 +17,23 @@ use hearth_client::{SaltSecret, combine_salts};
 use hearth_router::queue::TenantShare;
 use serde::Deserialize;
 
+use crate::memory::{GatewayMemory, MemoryReservation, PreparationTurn};
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
 pub use key_file::KeyFile;
 pub use media_names::MediaScope;
 pub use memory::{ServedPrompt, TenantMemory};
+pub use request_body::RequestBody;
+pub(crate) use request_body::{ParsedBody, RequestMemory};
 pub use unfinished_usage::UnfinishedUsage;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.
 const DEFAULT: &str = "default";
 /// Weight of a tenant whose settings have none.
 const DEFAULT_WEIGHT: f64 = 1.0;
+/// Memory of a background task without its text and tokens.
+const TASK_BYTES: usize = 4 << 10;
 
 /// The settings of a tenant, in a table `[tenants.NAME]`.
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
@@ -41,17 +47,17 @@ pub struct TenantSettings {
     /// Names of the engines that serve it, such as those with a namespace of their own in the store. The default is all.
     #[serde(default)]
     pub engines: Vec<String>,
-    /// Limit of requests per minute.
+    /// Limit of requests per minute. Each choice counts as a request.
     pub requests_per_minute: Option<u32>,
     /// Limit of tokens per minute, in prompts and answers. Cached tokens do not count.
     pub tokens_per_minute: Option<u32>,
-    /// Limit of requests at a time in each queue. Further requests wait.
+    /// Limit of requests at a time in each queue. Each choice counts as a request. Further requests wait.
     pub concurrent_requests: Option<usize>,
     /// Limit of the priority of requests, with which they overtake those of other tenants in engines.
     pub priority_max: Option<i64>,
     /// Limit of tokens whose blocks are evicted later than others. The default is the tenant's share of `retained_percent`.
     pub retained_tokens: Option<usize>,
-    /// The tenant's share of the engines while requests wait, and of the budget for retention, relative to the other tenants. The default is 1.
+    /// The tenant's share of the engines while requests wait, of the gateway's memory and of the budget for retention, relative to the other tenants. The default is 1.
     pub weight: Option<f64>,
 }
 
@@ -63,6 +69,7 @@ pub struct Tenants {
     by_key: HashMap<blake3::Hash, Arc<Tenant>>,
     /// The tenant of clients without a key; `None` if each needs one.
     anonymous: Option<Arc<Tenant>>,
+    memory: Arc<GatewayMemory>,
 }
 
 /// A group of clients with common keys, limits and sessions.
@@ -74,6 +81,8 @@ pub struct Tenant {
     pub settings: TenantSettings,
     /// The tenant's weight as a fraction of the weights of all tenants.
     pub weight_share: f64,
+    /// The budgets and caches that the tenant shares with all others.
+    pub gateway_memory: Arc<GatewayMemory>,
     usage: Arc<TenantUsage>,
 }
 
@@ -89,6 +98,7 @@ struct TenantUsage {
 struct TenantBuilder<'a> {
     /// What the tenants of the previous settings have used, by their names.
     previous_usage: HashMap<&'a str, &'a Arc<TenantUsage>>,
+    memory: &'a Arc<GatewayMemory>,
     /// Number of tenants that divide the gateway's memory.
     tenant_count: usize,
     total_weight: f64,
@@ -101,12 +111,14 @@ impl TenantBuilder<'_> {
         let usage = match self.previous_usage.get(name) {
             Some(usage) => Arc::clone(usage),
             None => Arc::new(TenantUsage {
-                memory: TenantMemory::new(self.tenant_count),
-                ..TenantUsage::default()
+                requests: Allowance::default(),
+                tokens: Allowance::default(),
+                memory: TenantMemory::new(self.memory, self.tenant_count),
             }),
         };
         let weight_share = settings.weight_or_default() / self.total_weight;
-        Arc::new(Tenant { name: name.to_owned(), settings, weight_share, usage })
+        let gateway_memory = Arc::clone(self.memory);
+        Arc::new(Tenant { name: name.to_owned(), settings, weight_share, gateway_memory, usage })
     }
 }
 
@@ -135,6 +147,11 @@ impl TenantSettings {
 }
 
 impl Tenants {
+    /// Returns no tenants. Those that are [read](Self::read) after them divide `memory`.
+    pub fn new(memory: Arc<GatewayMemory>) -> Self {
+        Self { named: Vec::new(), by_key: HashMap::new(), anonymous: None, memory }
+    }
+
     /// Builds the tenants from their `settings`, and reads their files of API keys. `default_keys` is the file of
     /// `--api-keys`, whose keys belong to the tenant `default`. Without any file, no key is required. Tenants that exist
     /// in `previous` keep their sessions and the state of their rate limits.
@@ -148,6 +165,7 @@ impl Tenants {
     ) -> anyhow::Result<Self> {
         let mut builder = TenantBuilder {
             previous_usage: previous.all().map(|tenant| (tenant.name.as_str(), &tenant.usage)).collect(),
+            memory: &previous.memory,
             tenant_count: settings.len(),
             total_weight: settings.values().map(TenantSettings::weight_or_default).sum(),
         };
@@ -157,7 +175,7 @@ impl Tenants {
             builder.total_weight += DEFAULT_WEIGHT;
         }
 
-        let mut tenants = Self::default();
+        let mut tenants = Self::new(Arc::clone(&previous.memory));
         if let Some(keys) = default_keys {
             let default_settings = TenantSettings::of_default_tenant(keys.to_owned());
             tenants.add_with_keys(builder.build(DEFAULT, default_settings))?;
@@ -214,7 +232,21 @@ impl Tenants {
                 by_key.entry(key).or_insert_with(|| Arc::clone(tenant));
             }
         }
-        Self { named: self.named.clone(), by_key, anonymous: self.anonymous.clone() }
+        Self { by_key, ..self.clone() }
+    }
+
+    /// Returns the budgets and caches that the tenants share.
+    pub fn memory(&self) -> &GatewayMemory {
+        &self.memory
+    }
+
+    /// Removes the revoked prompts and answers from all caches, and returns the number of their entries. Blocks the thread.
+    pub fn erase_revoked(&self) -> usize {
+        let mut erased_count = self.memory.segments.erase_revoked();
+        for tenant in self.all() {
+            erased_count += tenant.memory().erase_revoked();
+        }
+        erased_count
     }
 
     /// Whether clients need a key.
@@ -251,9 +283,26 @@ impl Tenant {
         (!salt.is_empty()).then_some(salt)
     }
 
-    /// Returns the tenant's sessions and its memory for requests.
+    /// Returns the tenant's sessions and its other tables.
     pub fn memory(&self) -> &TenantMemory {
         &self.usage.memory
+    }
+
+    /// Returns an empty reservation of the memory for requests.
+    pub fn open_reservation(&self) -> MemoryReservation {
+        self.gateway_memory.requests.open(&self.name, self.weight_share)
+    }
+
+    /// Reserves the memory of optional work, such as a hint; `None` if the memory is needed for requests.
+    pub fn reserve_spare(&self, size_bytes: usize) -> Option<MemoryReservation> {
+        let mut reservation = self.open_reservation();
+        let is_reserved = reservation.resize_if_spare(TASK_BYTES + size_bytes);
+        is_reserved.then_some(reservation)
+    }
+
+    /// Queues a job that needs `size_bytes` of memory to parse, render or tokenize a prompt.
+    pub fn queue_preparation(&self, size_bytes: usize) -> PreparationTurn {
+        self.gateway_memory.preparation.enter(&self.name, self.settings.weight_or_default(), size_bytes)
     }
 
     /// Returns the tenant's share of the engines of a model.
@@ -272,6 +321,34 @@ impl Tenant {
         // Taking zero tokens only checks the balance.
         self.take_tokens(0)?;
         self.take("requests", &self.usage.requests, 1, self.settings.requests_per_minute)
+    }
+
+    /// Counts the choices after the first one of an [admitted](Self::admit) request as further requests. These choices may
+    /// generate up to `further_tokens`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidRequest`]: the request alone exceeds a limit of the tenant. [`ErrorKind::RateLimited`].
+    pub fn admit_choices(&self, choices: usize, further_tokens: usize) -> Result<(), ApiError> {
+        if choices == 1 {
+            return Ok(());
+        }
+        let TenantSettings { requests_per_minute, tokens_per_minute, concurrent_requests, .. } =
+            self.settings;
+        for (amount, limit, unit) in [
+            (choices, concurrent_requests, "concurrent requests"),
+            (choices, requests_per_minute.map(|limit| limit as usize), "requests per minute"),
+            (further_tokens, tokens_per_minute.map(|limit| limit as usize), "tokens per minute"),
+        ] {
+            if let Some(limit) = limit
+                && amount > limit
+            {
+                return Err(ApiError::invalid(format!(
+                    "the {choices} choices of the request can exceed the limit of {limit} {unit}; ask for fewer \
+                     choices, or for shorter ones with `max_tokens`"
+                )));
+            }
+        }
+        self.take("requests", &self.usage.requests, choices - 1, requests_per_minute)
     }
 
     /// Charges the `tokens` that an engine is about to compute, unless the tenant has reached its limit per minute.

@@ -80,6 +80,8 @@ pub struct QueuedRequest<Precedence> {
     pub precedence: Precedence,
     /// The engines that may serve it.
     pub engines: EngineNames,
+    /// The number of answers that it generates; at least 1. Each counts as a running request of its tenant and its rank.
+    pub choices: usize,
     /// An estimate of the prompt tokens that an engine has to compute.
     pub uncached_tokens: u32,
     /// The tokens that no earlier prompt of its conversation had. Further uncached tokens have been evicted.
@@ -152,13 +154,6 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
     /// Returns the numbers of running requests and of all others.
     pub fn counts(&self) -> (usize, usize) {
         (self.running_count, self.requests.len() - self.running_count)
-    }
-
-    /// Returns whether a new request would also have to wait if only the limits of running requests applied, without the
-    /// budgets of tokens. Only such requests count against the bounds of the queue.
-    pub fn exceeds_request_limits(&self, tenant: &str, share: TenantShare) -> bool {
-        self.tenant_waiting(tenant) >= self.free_places(tenant, share)
-            || self.requests.len() >= self.ranks.requests_max()
     }
 
     /// Adds a waiting request.
@@ -285,7 +280,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         let (entry, _) = find(&mut self.requests, &mut self.tenants, ticket);
         let RequestStage::Running(charge) = &mut entry.stage else { return };
         self.ranks.release(charge);
-        *charge = self.ranks.charge(Some(rank), uncached_tokens);
+        *charge = self.ranks.charge(Some(rank), uncached_tokens, entry.request.choices);
         let waiting_count = self.counts().1.max(1);
         self.credit_tokens += CREDIT_SHARE * f64::from(uncached_tokens) / waiting_count as f64;
     }
@@ -314,7 +309,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
             RequestStage::Suspended => {}
             RequestStage::Running(mut charge) => {
                 self.ranks.release(&mut charge);
-                tenant.record_end(now_ms);
+                tenant.record_end(entry.request.choices, now_ms);
                 self.running_count -= 1;
             }
         }
@@ -344,9 +339,10 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
     fn start(&mut self, ticket: Ticket, now_ms: u64) {
         self.suspend(ticket, now_ms);
         let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
-        tenant.record_start(ticket, entry.request.precedence, now_ms);
+        tenant.record_start(ticket, entry.request.precedence, entry.request.choices, now_ms);
         let rank = self.ranks.least_busy(&entry.request.engines);
-        entry.stage = RequestStage::Running(self.ranks.charge(rank, entry.request.uncached_tokens));
+        let charge = self.ranks.charge(rank, entry.request.uncached_tokens, entry.request.choices);
+        entry.stage = RequestStage::Running(charge);
         self.running_count += 1;
     }
 
@@ -369,7 +365,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
 
     /// Returns how many further requests of a tenant the limits of running requests allow.
     fn free_places(&self, tenant: &str, share: TenantShare) -> usize {
-        let tenant_running = self.tenants.get(tenant).map_or(0, TenantQueue::running_count);
+        let tenant_running = self.tenants.get(tenant).map_or(0, TenantQueue::running_choices);
         let engine_places = self.ranks.requests_max().saturating_sub(self.running_count);
         engine_places.min(share.running_max.saturating_sub(tenant_running))
     }

@@ -44,6 +44,8 @@ pub struct RankLimits {
 pub(super) struct RankCharge {
     /// `None` after the release, and for a request whose engines the queue does not know.
     pub(super) rank: Option<RankId>,
+    /// The number of the rank's requests for which it counts.
+    places: usize,
     tokens: u64,
     pub(super) has_output: bool,
 }
@@ -126,15 +128,23 @@ impl Ranks {
         load.prefill_tokens == 0 && load.queued_max.is_none()
     }
 
-    /// Counts a request with `uncached_tokens` against a rank.
-    pub(super) fn charge(&mut self, rank: Option<RankId>, uncached_tokens: u32) -> RankCharge {
-        let mut charge = RankCharge { rank, tokens: 0, has_output: false };
+    /// Counts a request with `uncached_tokens` against a rank, once for each of its `choices`.
+    pub(super) fn charge(
+        &mut self,
+        rank: Option<RankId>,
+        uncached_tokens: u32,
+        choices: usize,
+    ) -> RankCharge {
+        let mut charge = RankCharge { rank, places: 1, tokens: 0, has_output: false };
         let Some(rank) = &charge.rank else { return charge };
         let tokens_max = self.limits.get(rank).map_or(0, |limits| limits.prompt_step_tokens);
         charge.tokens = uncached_tokens.min(tokens_max).into();
+        // A request can fill only its own rank, so its further choices must not take the places of other ranks.
+        let places_max = self.limits.get(rank).map_or(1, |limits| limits.requests_max);
+        charge.places = choices.min(places_max).max(1);
 
         let load = self.loads.entry(rank.clone()).or_default();
-        load.requests += 1;
+        load.requests += charge.places;
         load.prefill_tokens += charge.tokens;
         load.silent_requests += 1;
         load.queued_requests += 1;
@@ -161,7 +171,7 @@ impl Ranks {
         self.release_budget(charge);
         let Some(rank) = charge.rank.take() else { return };
         let load = self.loads.get_mut(&rank).expect("a rank is listed while it has requests");
-        load.requests -= 1;
+        load.requests -= charge.places;
         if load.requests == 0 {
             self.loads.remove(&rank);
         }

@@ -20,7 +20,7 @@ const PRECEDENCE_OVERTAKES: usize = 4;
 pub struct TenantShare {
     /// Its running requests relative to those of other tenants, while all have waiting ones. It is positive.
     pub weight: f64,
-    /// The limit of its running requests.
+    /// The number of running choices at which its further requests wait.
     pub running_max: usize,
 }
 
@@ -38,7 +38,9 @@ pub(super) struct TenantQueue<Precedence> {
     /// Its requests in any stage.
     pub(super) request_count: usize,
     running_count: usize,
-    /// The moving average of `running_count` at `averaged_ms`.
+    /// The choices of the running requests.
+    running_choices: usize,
+    /// The moving average of `running_choices` at `averaged_ms`.
     running_average: f64,
     averaged_ms: u64,
     /// The waiting requests by their engines, so that those for full engines do not delay the others.
@@ -65,6 +67,7 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
             share,
             request_count: 0,
             running_count: 0,
+            running_choices: 0,
             running_average: 0.0,
             averaged_ms: 0,
             lines: BTreeMap::new(),
@@ -76,9 +79,13 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
         self.running_count
     }
 
-    /// Returns the recent running requests for each unit of the tenant's weight.
+    pub(super) fn running_choices(&self) -> usize {
+        self.running_choices
+    }
+
+    /// Returns the recent running choices for each unit of the tenant's weight.
     pub(super) fn usage(&self, now_ms: u64) -> f64 {
-        (self.average_at(now_ms) + CURRENT_WEIGHT * self.running_count as f64) / self.share.weight
+        (self.average_at(now_ms) + CURRENT_WEIGHT * self.running_choices as f64) / self.share.weight
     }
 
     pub(super) fn insert(&mut self, engines: &EngineNames, position: QueuePosition<Precedence>) {
@@ -100,7 +107,7 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
 
     /// Returns the request that starts next among those whose engines `have_capacity`; `None` at the tenant's own limit.
     pub(super) fn next(&self, have_capacity: impl Fn(&EngineNames) -> bool) -> Option<Ticket> {
-        if self.running_count >= self.share.running_max {
+        if self.running_choices >= self.share.running_max {
             return None;
         }
         let lines = self.lines.iter().filter(|(engines, _)| have_capacity(engines)).map(|(_, line)| line);
@@ -116,7 +123,13 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
     }
 
     /// Records the start of a request with `precedence`, which has left its line.
-    pub(super) fn record_start(&mut self, ticket: Ticket, precedence: Precedence, now_ms: u64) {
+    pub(super) fn record_start(
+        &mut self,
+        ticket: Ticket,
+        precedence: Precedence,
+        choices: usize,
+        now_ms: u64,
+    ) {
         let mut oldest_tickets = self.lines.values().filter_map(|line| line.by_arrival.first());
         let mut last_positions = self.lines.values().filter_map(|line| line.in_order.last());
         if self.overtakes >= OVERTAKES_MAX || oldest_tickets.all(|oldest| ticket < *oldest) {
@@ -126,21 +139,23 @@ impl<Precedence: Copy + Ord> TenantQueue<Precedence> {
         } else {
             self.overtakes += 1;
         }
-        self.set_running_count(self.running_count + 1, now_ms);
+        self.running_count += 1;
+        self.set_running_choices(self.running_choices + choices, now_ms);
     }
 
-    pub(super) fn record_end(&mut self, now_ms: u64) {
-        self.set_running_count(self.running_count - 1, now_ms);
+    pub(super) fn record_end(&mut self, choices: usize, now_ms: u64) {
+        self.running_count -= 1;
+        self.set_running_choices(self.running_choices - choices, now_ms);
     }
 
-    fn set_running_count(&mut self, running_count: usize, now_ms: u64) {
+    fn set_running_choices(&mut self, running_choices: usize, now_ms: u64) {
         self.running_average = self.average_at(now_ms);
         self.averaged_ms = now_ms;
-        self.running_count = running_count;
+        self.running_choices = running_choices;
     }
 
     fn average_at(&self, now_ms: u64) -> f64 {
         let remaining_share = (-(now_ms.saturating_sub(self.averaged_ms) as f64) / AVERAGE_MS).exp();
-        remaining_share * self.running_average + (1.0 - remaining_share) * self.running_count as f64
+        remaining_share * self.running_average + (1.0 - remaining_share) * self.running_choices as f64
     }
 }

@@ -34,6 +34,7 @@ fn request(uncached_tokens: u32) -> QueuedRequest<i32> {
         share: SHARE,
         precedence: 0,
         engines: None,
+        choices: 1,
         uncached_tokens,
         new_tokens: 0,
     }
@@ -215,6 +216,30 @@ fn a_tenant_at_its_limit_and_requests_for_a_full_engine_delay_no_other() {
     let free = add(&mut queue, request(LONG_TOKENS));
     assert_eq!(start_all(&mut queue, 0), [free]);
     assert_eq!(queue.contested_ranks(free), Some(vec![rank("two")]));
+}
+
+#[test]
+fn each_choice_takes_a_place_of_its_tenant() {
+    let mut queue = queue_for(&["one"], LIMITS);
+    let single = QueuedRequest { share: TenantShare { running_max: 3, ..SHARE }, ..request(1) };
+    let several = add(&mut queue, QueuedRequest { choices: 2, ..single.clone() });
+    add_many(&mut queue, 5, &single);
+    assert_eq!(start_all(&mut queue, 0).len(), 2);
+
+    queue.remove(several, 0);
+    assert_eq!(start_all(&mut queue, 0).len(), 2);
+}
+
+#[test]
+fn many_choices_fill_their_rank_and_no_other() {
+    let mut queue = queue_for(&["one", "two"], RankLimits { requests_max: 2, ..LIMITS });
+    let many = add(&mut queue, QueuedRequest { choices: 1_000, ..request(1) });
+    assert_eq!(start_all(&mut queue, 0), [many]);
+    add_many(&mut queue, 5, &request(1));
+    assert_eq!(start_all(&mut queue, 0).len(), 2);
+
+    queue.remove(many, 0);
+    assert_eq!(start_all(&mut queue, 0).len(), 2);
 }
 
 #[test]

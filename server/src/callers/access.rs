@@ -16,7 +16,8 @@ use hearth_tls::CertificateRole;
 pub(crate) enum CallGroup {
     /// Health, metrics and version.
     Public,
-    /// The list of nodes, which every client needs, their status and the namespaces. A tenant receives only its own part.
+    /// The list of nodes, which every client needs, their status, the namespaces and their purge epochs. A tenant receives
+    /// only its own part.
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
@@ -92,7 +93,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/hearth.v1.StatusRelay/ListStatuses", Membership),
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),
     ("/hearth.router.v1.Engines/ListLayouts", Blocks),
-    ("/hearth.router.v1.Engines/GetEpochs", Blocks),
+    ("/hearth.router.v1.Engines/GetEpochs", Nodes),
     ("/hearth.router.v1.Engines/ListModels", Workers),
     ("/hearth.router.v1.Engines/ReportEngine", Blocks),
     ("/hearth.router.v1.Router/ExplainMiss", Router),

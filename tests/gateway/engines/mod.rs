@@ -235,7 +235,6 @@ async fn an_endless_or_invalid_answer_ends_with_an_error() {
             json!({ "choices": [{ "delta": { "content": "a".repeat(100_000) } }] })
         ))
         .into_response(),
-        Some(1) => endless(" ".repeat(100_000)).into_response(),
         Some(2) => "[1]".into_response(),
         Some(5) => r#"{"choices": [{"message": {"content": 5}, "finish_reason": "stop"}]}"#.into_response(),
         Some(3) => r#"{"choices": [{"finish_reason": "stop"}]}"#.into_response(),
@@ -250,12 +249,41 @@ async fn an_endless_or_invalid_answer_ends_with_an_error() {
             .rfind(|line| !line.is_empty())
             .is_some_and(|last| last.contains("an answer of more than"))
     );
-    for seed in 1..=5 {
+    for seed in 2..=5 {
         assert_eq!(
             engines.gateway.ask(PATHS[2], &question(json!({ "seed": seed, "stream": false }))).await.status,
             StatusCode::BAD_GATEWAY,
             "{seed}"
         );
+    }
+}
+
+#[tokio::test]
+async fn an_answer_that_is_too_large_is_computed_once_and_charged_to_the_caller() {
+    let answer = async |request: Received| match request.body["seed"].as_u64() {
+        Some(0) => endless(" ".repeat(100_000)).into_response(),
+        Some(1) => format!("data: [{}0]\n\n", "0,".repeat(1 << 20)).into_response(),
+        _ => format!("[{}0]", "0,".repeat(4 << 20)).into_response(),
+    };
+    let keys = tempfile::tempdir().expect("a temporary folder");
+    let key_file = Fixture::write_keys(keys.path(), "a", "a");
+    let settings = format!("[tenants.a]\nkeys = {key_file:?}\ntokens_per_minute = 1");
+    for (seed, is_streamed) in [(0, false), (0, true), (1, true), (2, false)] {
+        let engines = RawEngines::start(3, &settings, plain, answer).await;
+        let body = question(json!({ "seed": seed, "stream": is_streamed, "max_tokens": 8_000 })).to_string();
+        let ask = async || engines.gateway.post(PATHS[0], body.clone(), &[("x-api-key", "a")]).await;
+
+        let reply = ask().await;
+        assert_eq!(reply.status, StatusCode::BAD_REQUEST, "{seed}: {}", reply.text);
+        assert!(reply.text.contains("an answer of more than"), "{}", reply.text);
+        assert_eq!(reply.headers["x-should-retry"], "false");
+        assert_eq!(engines.received().len(), 1, "neither another attempt nor a probe");
+
+        let refused = ask().await;
+        assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS);
+        let wait_s: u64 = refused.headers["retry-after"].to_str().expect("text").parse().expect("a number");
+        // Each token of the debt takes a minute. A stream has failed before its first token.
+        assert_eq!(wait_s / 60 > 8_000, !is_streamed, "{wait_s}");
     }
 }
 

@@ -4,6 +4,7 @@
 //! It then passes the report to the router, together with the caller's namespace.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use hearth_proto::router::engines_client::EnginesClient;
 use hearth_proto::router::engines_server::Engines;
 use hearth_proto::router::{
     EngineLayout, Epochs, GetEpochsRequest, GetEpochsResponse, ListLayoutsRequest, ListLayoutsResponse,
-    ListModelsRequest, ListModelsResponse, ReportEngineRequest, ReportEngineResponse, TagEpoch,
+    ListModelsRequest, ListModelsResponse, ReportEngineRequest, ReportEngineResponse, SparedModel, TagEpoch,
 };
 use hearth_proto::{NamespaceId, v1};
 use hearth_service_common::grpc::request::{AllNamespaces, CallerAddress, deadline_of, namespace_of};
@@ -96,24 +97,40 @@ impl Engines for EnginesApi {
     ) -> Result<Response<GetEpochsResponse>, Status> {
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
         let cluster_formed_at_ms = cluster.formed_at_ms();
-        let epochs = cluster.purge_epochs(namespace_of(&request));
+        let namespace = namespace_of(&request);
+        let epochs = cluster.purge_epochs(namespace);
+        let mut response = GetEpochsResponse {
+            namespace_id: namespace.0,
+            max_age_ms: cluster.max_age_ms(namespace).unwrap_or_default(),
+            ..GetEpochsResponse::default()
+        };
         // A node that lags must not take an engine back to a revoked epoch.
         let known = request.get_ref();
         if known.cluster_formed_at_ms == cluster_formed_at_ms && known.latest >= epochs.latest {
-            return Ok(Response::new(GetEpochsResponse { epochs: None }));
+            return Ok(Response::new(response));
         }
 
         let spared = epochs
             .spared
             .iter()
             .map(|(tag, epoch)| TagEpoch { model_tag: tag.to_vec().into(), epoch: *epoch });
-        let epochs = Epochs {
+        response.epochs = Some(Epochs {
             cluster_formed_at_ms,
             latest: epochs.latest,
             spared: spared.collect(),
             now_ms: cluster.time_ms(),
-        };
-        Ok(Response::new(GetEpochsResponse { epochs: Some(epochs) }))
+        });
+
+        let mut model_epochs: BTreeMap<String, u32> = BTreeMap::new();
+        for layout in cluster.layouts(namespace) {
+            for name in &layout.models {
+                let epoch = model_epochs.entry(name.clone()).or_default();
+                *epoch = epochs.of(layout.model_tag.to_be_bytes()).max(*epoch);
+            }
+        }
+        let spared_models = model_epochs.into_iter().filter(|(_, epoch)| *epoch < epochs.latest);
+        response.spared_models = spared_models.map(|(name, epoch)| SparedModel { name, epoch }).collect();
+        Ok(Response::new(response))
     }
 
     async fn list_layouts(

@@ -52,6 +52,7 @@ impl SimulatedGateway {
             share,
             precedence,
             engines: None,
+            choices: 1,
             uncached_tokens,
             new_tokens,
         };

@@ -1,5 +1,7 @@
 //! Tests of sessions: stable prefixes, also across gateways, and the effects of hints.
 
+mod erasure;
+
 use super::*;
 
 const SESSION: (&str, &str) = ("x-claude-code-session-id", "s");

@@ -1,5 +1,8 @@
 //! Tests of the limits of tenants and engines, and of settings that change while requests run.
 
+mod choices;
+mod memory;
+
 use super::*;
 
 /// Returns a request. With "Wait" in its text, the engine of [`answer`] never completes it.

@@ -1,0 +1,129 @@
+//! The body of a request, and the memory that the request reserves until the end of its answer.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::json::count_values;
+use serde_json::Value;
+
+use super::Tenant;
+use crate::memory::{MemoryReservation, Provenance, VALUE_BYTES};
+use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, parse_json};
+
+/// Memory of a request without its prompt: its connections, its tasks and the buffer of its events.
+const REQUEST_BYTES: usize = 256 << 10;
+/// Copies of a body that the parser makes if it has to repair invalid Unicode.
+const PARSER_COPIES: usize = 2;
+/// Copies of a parsed request that exist while it is converted and rendered.
+const RENDER_COPIES: usize = 8;
+
+/// The bytes that a client has sent.
+pub struct RequestBody {
+    bytes: Vec<u8>,
+    memory: MemoryReservation,
+    received_at: Instant,
+}
+
+/// The JSON of a request.
+pub(crate) struct ParsedBody {
+    pub(crate) json: Value,
+    pub(crate) memory: RequestMemory,
+    pub(crate) provenance: Provenance,
+    pub(crate) parse_time: Duration,
+}
+
+/// The memory of a parsed request.
+pub(crate) struct RequestMemory {
+    reservation: MemoryReservation,
+    /// The size of one parsed copy of the request, with the stored conversation that it continues.
+    parsed_bytes: usize,
+}
+
+impl RequestBody {
+    /// Returns an empty body, with the memory that every request needs.
+    ///
+    /// # Errors
+    /// As [`MemoryReservation::resize`].
+    pub fn new(tenant: &Tenant) -> Result<Self, ApiError> {
+        let mut memory = tenant.open_reservation();
+        memory.resize(REQUEST_BYTES)?;
+        Ok(Self { bytes: Vec::new(), memory, received_at: Instant::now() })
+    }
+
+    /// Returns the number of bytes that have arrived.
+    pub const fn size_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Reserves memory for the next `part` of the body, and appends it.
+    ///
+    /// # Errors
+    /// As [`MemoryReservation::resize`].
+    pub fn append(&mut self, part: &[u8]) -> Result<(), ApiError> {
+        self.memory.resize(REQUEST_BYTES + self.bytes.len() + part.len())?;
+        self.bytes.extend_from_slice(part);
+        Ok(())
+    }
+
+    /// Waits for the tenant's turn, reserves the memory of the whole request, and parses the body.
+    pub(crate) async fn parse(
+        self,
+        protocol: Protocol,
+        tenant: &Arc<Tenant>,
+    ) -> Result<ParsedBody, ApiError> {
+        let turn = tenant.queue_preparation(PARSER_COPIES * self.bytes.len());
+        let tenant = Arc::clone(tenant);
+        turn.run(move || self.parse_blocking(protocol, &tenant)).await
+    }
+
+    fn parse_blocking(self, protocol: Protocol, tenant: &Tenant) -> Result<ParsedBody, ApiError> {
+        let began = Instant::now();
+        let value_count = count_values(&self.bytes, None);
+        if value_count > JSON_VALUES_MAX {
+            let message = format!("the body has {value_count} values; send at most {JSON_VALUES_MAX}");
+            return Err(ApiError { message, kind: ErrorKind::TooLarge });
+        }
+        let mut text_bytes = self.bytes.len();
+        let mut memory =
+            RequestMemory { reservation: self.memory, parsed_bytes: text_bytes + value_count * VALUE_BYTES };
+        // The text also exists as JSON for the engine, and first as a rendered prompt and then as tokens.
+        memory.hold_beside_request(2 * text_bytes)?;
+        let json = parse_json(&self.bytes)
+            .map_err(|error| ApiError::invalid(format!("the body is not valid JSON: {error}")))?;
+
+        if protocol == Protocol::Responses {
+            let referred_bytes = tenant.memory().stored.referred_bytes(&json)?;
+            text_bytes += referred_bytes;
+            memory.parsed_bytes += referred_bytes;
+            memory.hold_beside_request(2 * text_bytes)?;
+        }
+        Ok(ParsedBody {
+            json,
+            memory,
+            provenance: Provenance::new(self.received_at),
+            parse_time: began.elapsed(),
+        })
+    }
+}
+
+impl RequestMemory {
+    /// Returns the size of one parsed copy of the request.
+    pub(crate) const fn parsed_bytes(&self) -> usize {
+        self.parsed_bytes
+    }
+
+    /// Returns the further memory that is needed while the prompt, or a prefix of it, is rendered.
+    pub(crate) const fn render_bytes(&self) -> usize {
+        RENDER_COPIES * self.parsed_bytes
+    }
+
+    /// Changes the reservation to the parsed request and `further_bytes`. Fails as [`MemoryReservation::resize`].
+    pub(crate) fn hold_beside_request(&mut self, further_bytes: usize) -> Result<(), ApiError> {
+        self.reservation.resize(REQUEST_BYTES + self.parsed_bytes + further_bytes)
+    }
+
+    /// Returns the memory to the pool, because the request has ended.
+    pub(crate) fn release(&mut self) {
+        self.reservation.release();
+    }
+}
