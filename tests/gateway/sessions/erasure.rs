@@ -136,7 +136,7 @@ async fn a_purge_erases_the_conversations_of_its_model_including_running_ones() 
 
 #[tokio::test]
 async fn a_deleted_namespace_takes_its_conversations_along_even_if_it_is_created_again() {
-    let deployment = Deployment::start(&format!("hearth://namespace/{TENANT}")).await;
+    let deployment = Deployment::start(&format!("hearth://router/{TENANT}")).await;
     let policy = deployment.gateway.gateway().policy();
     let max_age = Duration::from_secs(86_400);
     put_namespace(&deployment.operator, max_age.as_millis() as u64).await;
