@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use hearth_client::{Client, DiscoveryError};
-use hearth_proto::v1::NodeState;
+use hearth_proto::v1::{NodeState, ReadStatusResponse};
 
 use crate::engines::EngineTraits;
 
@@ -76,13 +76,20 @@ impl StoreCapacity {
         let (random_number, ..) = uuid::Uuid::new_v4().as_fields();
         let node = &nodes[random_number as usize % nodes.len()];
         let Ok(status) = hearth.admin().node_status(node).await else { return };
-        let Some(store) = status.store else { return };
-        let disk_block_bytes = store.nvme_used_bytes.checked_div(store.nvme_blocks);
-        let memory_block_bytes = store.host_used_bytes.checked_div(store.host_blocks);
-        if let Some(block_bytes) = disk_block_bytes.or(memory_block_bytes) {
+        if let Some(block_bytes) = mean_block_bytes(&status) {
             self.block_bytes.store(block_bytes, Ordering::Relaxed);
         }
     }
+}
+
+/// Returns the average size of the blocks on a node. The gateway of a tenant sees only the traffic of its namespace.
+fn mean_block_bytes(status: &ReadStatusResponse) -> Option<u64> {
+    let Some(store) = &status.store else {
+        let usage = status.namespaces.first()?;
+        return (usage.put_bytes + usage.hit_bytes).checked_div(usage.put_blocks + usage.hit_blocks);
+    };
+    let disk_block_bytes = store.nvme_used_bytes.checked_div(store.nvme_blocks);
+    disk_block_bytes.or(store.host_used_bytes.checked_div(store.host_blocks))
 }
 
 /// Returns how many copies of each block the cluster keeps; 1 if its policy cannot be read.

@@ -16,8 +16,8 @@ use hearth_tls::CertificateRole;
 pub(crate) enum CallGroup {
     /// Health, metrics and version.
     Public,
-    /// The list of nodes, which every client needs, their status, the namespaces and their purge epochs. A tenant receives
-    /// only its own part.
+    /// The list of nodes, which every client needs, their status, the policy, the namespaces and their purge epochs. A
+    /// tenant receives only its own part.
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
@@ -67,7 +67,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/hearth.v1.Operate/PutNamespace", Operation),
     ("/hearth.v1.Operate/PutPolicy", Operation),
     ("/hearth.v1.Operate/ReadDirectory", Status),
-    ("/hearth.v1.Operate/ReadPolicy", Status),
+    ("/hearth.v1.Operate/ReadPolicy", Nodes),
     ("/hearth.v1.Operate/ReadProgress", Status),
     ("/hearth.v1.Operate/ReadSaltSecret", Salts),
     ("/hearth.v1.Operate/RemoveNode", Operation),
