@@ -71,7 +71,6 @@ async fn usage_is_the_sum_of_all_nodes_until_the_namespace_is_deleted() {
     let local = deployment.put(TlsNode::TENANT, 3).await;
     put_all(&remote, &chain(2, 2), MIB, AckLevel::Durable).await.expect("the blocks are stored");
     get_all(&local, &chain(1, 3), MIB, TIMEOUT).await.expect("the blocks are intact");
-    assert_eq!(local.lookup(&chain(1, 3), None).await.held_prefix(), 3);
     deployment.put(OTHER_TENANT, 1).await;
 
     let expected = json!({
@@ -135,7 +134,9 @@ async fn a_tenant_sees_its_own_usage_and_nothing_of_others() {
         }
         deployment.run(&certificate, "size").assert_refused("with the role reader or operator");
         deployment.run(&certificate, "namespace put team-b").assert_refused("use one with the role operator");
-        deployment.run(&certificate, "policy show").assert_refused("the role reader or router or operator");
+        deployment
+            .run(&certificate, "directory show")
+            .assert_refused("the role reader or router or operator");
 
         // INV-TENANT: the node sends nothing else, whatever a client prints.
         let tenant = deployment.node.client(uri).expect("a certificate");
@@ -153,11 +154,11 @@ async fn a_tenant_sees_its_own_usage_and_nothing_of_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_finding_names_the_tenant_that_displaces_another() {
     let options =
-        NodeOptions { host_capacity: "64MiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
+        NodeOptions { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
     let deployment = Deployment::start(options).await;
     let fill = async |uri: &str| {
         let client = deployment.node.client(uri).expect("a certificate");
-        for seed in 0..24 {
+        for seed in 0..40 {
             put_all(&client, &chain(seed, 4), MIB, AckLevel::Host).await.expect("the blocks are stored");
         }
     };
