@@ -63,6 +63,10 @@ pub async fn main() -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearth-gateway", settings.log_format, &settings.log_level);
     warn_of_unknown_variables(&Settings::command(), GATEWAY_PREFIX);
     raise_open_file_limit();
+    // With huge pages, the unused parts of buffers are resident too, which adds a quarter to what the budgets count.
+    if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
+        tracing::warn!(%error, "cannot turn transparent huge pages off, so the gateway may exceed --memory");
+    }
     let signals = Signals::new()?;
     ensure!(
         !settings.engine.is_empty() || settings.config.is_some(),

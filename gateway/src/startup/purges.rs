@@ -81,8 +81,8 @@ fn apply_rules(tenants: &Tenants, rules: ErasureRules) {
 impl NamespaceView {
     /// Applies a response that has arrived at the time `now`.
     fn update(&mut self, response: &GetEpochsResponse, now: Instant) {
-        // A node that has not received the state of its cluster yet knows no time of formation.
-        let Some(epochs) = response.epochs.as_ref().filter(|epochs| epochs.cluster_formed_at_ms > 0) else {
+        // A node that has not received the state of its cluster yet has neither its time nor its maximum age.
+        let Some(epochs) = response.epochs.as_ref().filter(|epochs| epochs.now_ms > 0) else {
             return;
         };
         self.rules.max_age = (response.max_age_ms > 0).then(|| Duration::from_millis(response.max_age_ms));

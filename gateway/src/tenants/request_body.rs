@@ -78,25 +78,25 @@ impl RequestBody {
 
     fn parse_blocking(self, protocol: Protocol, tenant: &Tenant) -> Result<ParsedBody, ApiError> {
         let began = Instant::now();
-        let value_count = count_values(&self.bytes, None);
-        if value_count > JSON_VALUES_MAX {
-            let message = format!("the body has {value_count} values; send at most {JSON_VALUES_MAX}");
+        let values_max = count_values(&self.bytes, None);
+        if values_max > JSON_VALUES_MAX {
+            let message = format!("the body has {values_max} values; send at most {JSON_VALUES_MAX}");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
         }
         let mut text_bytes = self.bytes.len();
         let mut memory =
-            RequestMemory { reservation: self.memory, parsed_bytes: text_bytes + value_count * VALUE_BYTES };
+            RequestMemory { reservation: self.memory, parsed_bytes: text_bytes + values_max * VALUE_BYTES };
         // The text also exists as JSON for the engine, and first as a rendered prompt and then as tokens.
         memory.hold_beside_request(2 * text_bytes)?;
         let json = parse_json(&self.bytes)
             .map_err(|error| ApiError::invalid(format!("the body is not valid JSON: {error}")))?;
 
         if protocol == Protocol::Responses {
-            let referred_bytes = tenant.memory().stored.referred_bytes(&json)?;
-            text_bytes += referred_bytes;
-            memory.parsed_bytes += referred_bytes;
-            memory.hold_beside_request(2 * text_bytes)?;
+            text_bytes += tenant.memory().stored.referred_bytes(&json)?;
         }
+        // The first count may have included every comma of the text.
+        memory.parsed_bytes = text_bytes + count_parsed_values(&json) * VALUE_BYTES;
+        memory.hold_beside_request(2 * text_bytes)?;
         Ok(ParsedBody {
             json,
             memory,
@@ -126,4 +126,14 @@ impl RequestMemory {
     pub(crate) fn release(&mut self) {
         self.reservation.release();
     }
+}
+
+/// Returns the number of values in parsed JSON. The parser limits the depth of the recursion.
+fn count_parsed_values(json: &Value) -> usize {
+    let inner_count = match json {
+        Value::Array(values) => values.iter().map(count_parsed_values).sum(),
+        Value::Object(fields) => fields.values().map(count_parsed_values).sum(),
+        _ => 0,
+    };
+    1 + inner_count
 }

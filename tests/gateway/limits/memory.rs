@@ -51,7 +51,8 @@ async fn running_and_waiting_requests_hold_their_bytes_until_they_end() {
     let request_bytes = memory.requests.used_bytes();
     // The request has its text twice, and this model has a token of four bytes for each byte.
     assert!(request_bytes > 6 * text.len(), "{request_bytes}");
-    let waiting = send(&fixture, "", &text);
+    // Commas within a text are no JSON values.
+    let waiting = send(&fixture, "", &text.replace(' ', ","));
     until_counts(&fixture, (1, 1)).await;
     assert_eq!(memory.requests.used_bytes(), 2 * request_bytes);
 

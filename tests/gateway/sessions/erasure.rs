@@ -2,8 +2,8 @@
 
 use hearth_client::{Client, ClientConfig};
 use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT};
-use hearth_proto::router::{EngineLayout, GetEpochsResponse, ReportEngineRequest};
-use hearth_proto::v1::{NamespaceSpec, StartPurgeRequest};
+use hearth_proto::router::{EngineLayout, ReportEngineRequest};
+use hearth_proto::v1::{ListNodesResponse, NamespaceSpec, NodeState, StartPurgeRequest};
 use hearth_tls::Tls;
 
 use crate::scripted::PAUSE;
@@ -36,9 +36,9 @@ impl Deployment {
             ..ClientConfig::new([node.control_address()])
         };
         let operator = Client::connect(config).await.expect("the node answers");
-        let is_formed =
-            |state: GetEpochsResponse| state.epochs.is_some_and(|epochs| epochs.cluster_formed_at_ms > 0);
-        until(async || operator.engines().erasure_state().await.is_ok_and(is_formed)).await;
+        let has_member =
+            |listed: ListNodesResponse| listed.nodes.iter().any(|node| node.state() == NodeState::Up);
+        until(async || operator.admin().nodes().await.is_ok_and(has_member)).await;
         put_namespace(&operator, 0).await;
 
         let settings = format!("addr = [{:?}]\ntls_dir = {:?}", node.control_address(), of_gateway.path());
