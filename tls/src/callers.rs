@@ -258,7 +258,7 @@ mod tests {
         assert_eq!(expiries(&mut table, now + UNUSED_LIFETIME / 2), [time(1), time(2)]);
         assert_eq!(expiries(&mut table, now + UNUSED_LIFETIME), [time(2)]);
         drop(connection);
-        assert_eq!(expiries(&mut table, now + UNUSED_LIFETIME), []);
+        assert!(expiries(&mut table, now + UNUSED_LIFETIME).is_empty());
     }
 
     #[test]
