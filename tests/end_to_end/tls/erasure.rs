@@ -6,7 +6,7 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use hearth_client::{CallError, Chain, Client, RouteError};
+use hearth_client::{Chain, Client, RouteError};
 use hearth_harness::blocks::{chain, chain_in, get_all, get_when_listed, put_all};
 use hearth_harness::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT};
 use hearth_proto::limits::SLAB_DATA_OFFSET_BYTES;

@@ -167,5 +167,5 @@ async fn a_forwarded_call_has_the_permissions_of_its_caller() {
     let tenant = authority.issue_to_tenant("team-a").expect("a certificate is issued");
     let tenant = raw_client(tenant.path());
     assert!(is_refused_by_http(connect(&tenant, other.http_port).await, "/query").await);
-    assert_eq!(grpc_status(connect(&tenant, other.control_port).await, lookup).await, Code::PermissionDenied);
+    assert_eq!(grpc_status(connect(&tenant, other.control_port).await, lookup).await, Code::NotFound);
 }

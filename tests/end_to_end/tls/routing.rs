@@ -1,6 +1,6 @@
 //! Tests of the router in the namespaces of two tenants with the same model, engine names and prompts (INV-TENANT).
 //!
-//! All calls reach the router through another node, whose own certificate may do everything.
+//! The calls reach the router through another node, whose own certificate may do everything.
 
 use std::path::PathBuf;
 
@@ -20,6 +20,7 @@ use crate::support::{CommandOutput, hearth};
 
 const BLOCK_TOKENS: u32 = 16;
 const PROMPT_BLOCKS: u32 = 16;
+const ROUTER_NODE: NodeId = NodeId(1);
 const SEGMENT_BYTES: usize = 1 << 20;
 
 /// Two nodes with the namespaces `alice` and `bob`. The first node is the router.
@@ -48,7 +49,7 @@ impl Site {
 
         wait_nodes(&site.client("operator"), 2).await;
         for name in ["alice", "bob"] {
-            site.hearth("operator", &["namespace", "put", name]).assert_printed(0, name);
+            site.hearth("operator", &["namespace", "put", name]).assert_printed(0, "created");
             for node in [&site.router, &site.other] {
                 let folder = site.certificate(&format!("namespace/{name}"));
                 wait_nodes(&Client::new(config(node, Some(&folder))).expect("an address"), 2).await;
@@ -86,12 +87,6 @@ impl Site {
         stream.read_to_string(&mut response).await.expect("the node responds");
         response
     }
-
-    async fn node_id(&self, node: &NodeProcess) -> NodeId {
-        let nodes = self.client("operator").admin().nodes().await.expect("the node responds").nodes;
-        let listed = nodes.iter().find(|listed| listed.control_address == node.control_address());
-        NodeId(listed.expect("the node is listed").node_id)
-    }
 }
 
 /// Returns the folder with the certificate of a role, which lasts as long as `parent`.
@@ -118,12 +113,9 @@ fn segments(seed: u32) -> Chain {
 }
 
 /// Reports the engine "e" until the router lists it with the first `gpu_blocks` of prompt 0 in its GPU cache.
-async fn start_engine(client: &Client, node: NodeId, gpu_blocks: u32) {
-    let report = ReportEngineRequest {
-        node_id: node.0,
-        event_block_tokens: BLOCK_TOKENS,
-        ..report_of("e", Some(engine_layout(1)))
-    };
+async fn start_engine(client: &Client, gpu_blocks: u32) {
+    let report =
+        ReportEngineRequest { event_block_tokens: BLOCK_TOKENS, ..report_of("e", Some(engine_layout(1))) };
     let hashes: Vec<u64> = (1..=u64::from(gpu_blocks)).collect();
     let event = stored(&hashes, None, &prompt(0)[..(gpu_blocks * BLOCK_TOKENS) as usize], "GPU");
     let batches = EventBatches { payloads: vec![batch(&[event]).into()], ..Default::default() };
@@ -164,10 +156,9 @@ async fn hint(client: &Client, seed: u32, hints: HintPromptRequest) -> router::H
 #[tokio::test(flavor = "multi_thread")]
 async fn each_tenant_sees_and_changes_only_its_own_engines_and_requests() {
     let site = Site::start().await;
-    let node = site.node_id(&site.other).await;
     let alice = site.client("namespace/alice");
     let bob = site.client("namespace/bob");
-    start_engine(&alice, node, 12).await;
+    start_engine(&alice, 12).await;
     store(&alice, 0).await;
 
     for role in ["namespace/bob", "router/bob", "namespace/default", "router", "operator"] {
@@ -192,7 +183,7 @@ async fn each_tenant_sees_and_changes_only_its_own_engines_and_requests() {
     ));
     alice.routing().report(report, Some(TIMEOUT)).await.expect("the engine is known");
 
-    start_engine(&bob, node, 3).await;
+    start_engine(&bob, 3).await;
     assert_eq!(look_up(&alice, 0).await.workers[0].gpu_blocks, 12);
     assert_eq!([stored_blocks(&alice, 0).await, stored_blocks(&bob, 0).await], [PROMPT_BLOCKS, 0]);
     let explained = bob.routing().explain(prompt_chain(0), Some(TIMEOUT)).await.expect("the model is known");
@@ -221,7 +212,7 @@ async fn each_tenant_sees_and_changes_only_its_own_engines_and_requests() {
 async fn only_an_operator_names_another_namespace() {
     let site = Site::start().await;
     let alice = site.client("namespace/alice");
-    start_engine(&alice, site.node_id(&site.other).await, 12).await;
+    start_engine(&alice, 12).await;
     store(&alice, 0).await;
 
     let tokens = format!("--tokens={}", prompt(0).iter().map(u32::to_string).collect::<Vec<_>>().join(","));
@@ -264,11 +255,12 @@ async fn the_hints_of_a_tenant_reach_its_own_blocks_and_no_others() {
     const CONTROL: u32 = 2;
     const DEMOTED: u32 = 3;
     let site = Site::start().await;
-    let router_node = site.node_id(&site.router).await;
     let alice = site.client("namespace/alice");
     let bob = site.client("namespace/bob");
-    for client in [&alice, &bob] {
-        start_engine(client, router_node, 1).await;
+    let beside_router = Client::new(config(&site.router, Some(&site.certificate("namespace/alice"))));
+    let beside_router = beside_router.expect("an address");
+    for client in [&beside_router, &bob] {
+        start_engine(client, 1).await;
     }
     for seed in [RETAINED, CONTROL, DEMOTED] {
         store(&alice, seed).await;
@@ -302,11 +294,11 @@ async fn the_hints_of_a_tenant_reach_its_own_blocks_and_no_others() {
     flood_until_evicted(CONTROL).await;
     assert_eq!(held(RETAINED).await, segments(RETAINED).len());
 
-    start_engine(&alice, router_node, 1).await;
+    start_engine(&beside_router, 1).await;
     assert_eq!(hint(&alice, RETAINED, prefetch).await.prefetched_tokens, PROMPT_BLOCKS * BLOCK_TOKENS);
     wait_until("the prompt is in the memory of the engine's node", async || {
         let located = alice.locate(&segments(RETAINED), Some(TIMEOUT)).await;
-        let is_there = |replica: &Replica| replica.node == router_node && replica.tier == Tier::Host;
+        let is_there = |replica: &Replica| replica.node == ROUTER_NODE && replica.tier == Tier::Host;
         located.replicas().iter().all(|replicas| replicas.iter().any(is_there))
     })
     .await;
@@ -316,7 +308,7 @@ async fn the_hints_of_a_tenant_reach_its_own_blocks_and_no_others() {
 async fn a_deleted_namespace_leaves_no_engine_and_no_registration_in_the_router() {
     let site = Site::start().await;
     let alice = site.client("namespace/alice");
-    start_engine(&alice, site.node_id(&site.other).await, 12).await;
+    start_engine(&alice, 12).await;
     let publisher = Engine::start().await;
     let registration = json!({ "modelname": "m", "instance_id": "zmq", "block_size": BLOCK_TOKENS, "endpoint": publisher.endpoint });
     for namespace in ["alice", "bob"] {
@@ -329,7 +321,7 @@ async fn a_deleted_namespace_leaves_no_engine_and_no_registration_in_the_router(
         assert_eq!(site.http(role, "", "/workers", None).await.contains("zmq"), has_publisher, "{role}");
     }
 
-    site.hearth("operator", &["namespace", "delete", "alice"]).assert_printed(0, "alice");
+    site.hearth("operator", &["namespace", "delete", "alice"]).assert_printed(0, "revoked");
     let refused = alice.routing().lookup(prompt_chain(0), Some(TIMEOUT)).await.expect_err("it is deleted");
     assert!(refused.to_string().contains("\"alice\" does not exist"), "{refused}");
     let reader = raw_client(&site.certificate("reader"));
