@@ -13,6 +13,9 @@ use super::trace::{BlockTrace, CacheRequest};
 /// One of this number of sessions belongs to the small tenant, so the tenants have the sizes 10:1.
 const SESSIONS_PER_SMALL: u32 = 11;
 const SESSIONS: usize = 220;
+/// Sizes of the cache, in percent of the different blocks. In a smaller cache the active sessions of the large tenant do
+/// not fit, so it floods the cache, and the shares favour the small tenant at the cost of the total.
+const SIZES_PERCENT: [usize; 3] = [5, 10, 20];
 
 /// A tier in which the lowest bit of a block's number is its namespace.
 struct TwoTenants(TierModel);
@@ -54,12 +57,12 @@ fn total_hit_percent(trace: &BlockTrace, cache: &mut dyn SimulatedCache) -> f64 
 #[test]
 fn tenants_of_sizes_ten_to_one_have_the_hit_rate_of_one_lru() {
     // Long blocks keep the test short.
-    let params = AgentParams { block_tokens: 2_048, ..AgentParams::default() };
+    let params = AgentParams { block_tokens: 4_096, ..AgentParams::default() };
     let mut loss_max: f64 = 0.0;
     for seed in 1..=2 {
         let workload = generate(&params, SESSIONS, seed).unwrap();
         let trace = BlockTrace::new(&workload, Some(Duration::from_secs(60)));
-        for size_percent in super::SIZES_PERCENT {
+        for size_percent in SIZES_PERCENT {
             let capacity = trace.block_count() * size_percent / 100;
             let lru_rate = total_hit_percent(&trace, &mut Lru::new(2 * trace.parents.len(), capacity));
             let rate = total_hit_percent(&trace, &mut TwoTenants(TierModel::new(capacity as u32)));

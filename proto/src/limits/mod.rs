@@ -27,9 +27,10 @@ pub const CURVE_LOOKUPS_MIN: u32 = 64_000;
 /// Longest time for which an unused block keeps a priority above the default: a day, as for the longest retention in
 /// OpenAI's API.
 pub const RAISED_PRIORITY_MS_MAX: u64 = 86_400_000;
-/// Time after its last use for which a block is *live*, so that the fair share of its namespace can protect it. An hour
-/// covers the pauses of agent sessions, and is the longest retention in Anthropic's API.
-pub const LIVE_BLOCK_MS: u64 = 3_600_000;
+/// Time after its last use for which a block is *live*, so that the fair share of its namespace can protect it: five
+/// minutes, as for the default retention in Anthropic's API. With a longer time, the ended sessions of a small tenant take
+/// the space of a large one's active sessions.
+pub const LIVE_BLOCK_MS: u64 = 300_000;
 /// Maximum number of blocks in one fetch, which the node passes on in one call to their source.
 pub const FETCH_BLOCKS_MAX: usize = 1_024;
 /// Maximum number of parts of a segment. Each distinct shard of an engine's cache is one.

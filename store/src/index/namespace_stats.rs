@@ -23,9 +23,9 @@ pub struct NamespaceStats {
     pub evicted_blocks: u64,
     /// Size of those blocks.
     pub evicted_bytes: u64,
-    /// Size of the live blocks of other namespaces that have left the store to make space for this one. A block is live
-    /// if it is not demoted and was used in the last hour. An eviction counts for the namespace of the latest new block,
-    /// so simultaneous writers divide the evictions by their rates.
+    /// Size of the blocks of other namespaces that have left the store to make space for this one, although they were used
+    /// in the last hour and not demoted. An eviction counts for the namespace of the latest new block, so simultaneous
+    /// writers divide the evictions by their rates.
     pub displaced_bytes: u64,
 }
 

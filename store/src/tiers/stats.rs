@@ -7,8 +7,12 @@ use hearth_proto::NamespaceId;
 
 use super::nvme::write::WriteCause;
 use super::{Core, NvmeTier};
-use crate::eviction::EntryHandle;
+use crate::eviction::{EntryHandle, QueueKind};
 use crate::index::{NamespaceStats, Shard};
+
+/// Time after its last use within which an evicted block counts as displaced, in microseconds: an hour, which covers the
+/// pauses of agent sessions.
+const DISPLACED_IDLE_US_MAX: u64 = 3_600_000_000;
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -176,14 +180,15 @@ impl Core {
         totals
     }
 
-    /// Counts a block that leaves the store for lack of space as displaced, if it is live and another namespace is
+    /// Counts a block that leaves the store for lack of space as displaced, if it was used recently and another namespace is
     /// writing.
     pub(super) fn count_displacement(&self, shard: &mut Shard, handle: EntryHandle) {
         let entry = shard.entry(handle);
         let writer = NamespaceId(self.counters.latest_writer.value() as u32);
-        let is_live = self.clock.now_us() < entry.last_use().live_until_us();
+        let is_recent = self.clock.now_us() < entry.used_at.begin_us() + DISPLACED_IDLE_US_MAX;
+        let is_wanted = is_recent && entry.last_use().queue == QueueKind::Normal;
         // Blocks may be evicted before the first put, for example when the tier has become smaller.
-        if is_live && writer != entry.id().namespace && self.counters.puts.value() > 0 {
+        if is_wanted && writer != entry.id().namespace && self.counters.puts.value() > 0 {
             let payload_bytes = u64::from(entry.payload_len());
             shard.stats_mut(writer).displaced_bytes += payload_bytes;
         }

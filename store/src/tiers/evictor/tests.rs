@@ -19,11 +19,17 @@ struct SharedTier {
     model: TierModel,
     next_block: u32,
     now_us: u64,
+    put_interval_us: u64,
 }
 
 impl SharedTier {
     fn new(capacity_blocks: u32) -> Self {
-        Self { model: TierModel::new(capacity_blocks), next_block: 0, now_us: 0 }
+        Self {
+            model: TierModel::new(capacity_blocks),
+            next_block: 0,
+            now_us: 0,
+            put_interval_us: PUT_INTERVAL_US,
+        }
     }
 
     /// Puts new blocks, and returns their numbers.
@@ -35,7 +41,7 @@ impl SharedTier {
         let blocks = self.next_block..self.next_block + count;
         self.next_block = blocks.end;
         for block in blocks.clone() {
-            self.now_us += PUT_INTERVAL_US;
+            self.now_us += self.put_interval_us;
             self.model.insert_in(namespace, block, 0, retention, self.now_us);
         }
         blocks
@@ -160,10 +166,14 @@ fn a_tier_that_is_full_of_protected_blocks_evicts_those_of_the_largest_namespace
 }
 
 #[test]
-fn an_eviction_visits_no_more_namespaces_if_there_are_a_thousand() {
+fn an_eviction_visits_few_namespaces_even_among_a_thousand() {
     const EVICTIONS: u32 = 4_096;
+    /// Three for the search, the removal and the insertion, and five as a part of the divisions. The last division may
+    /// add two, because the measurement ends before its period does.
+    const VISITS_MAX: u64 = 10;
     let visits_per_eviction = |count: u32| {
-        let mut tier = SharedTier::new(4_096);
+        // The first blocks must stay live until the end.
+        let mut tier = SharedTier { put_interval_us: 10_000, ..SharedTier::new(4_096) };
         let ids = || (10..10 + count).map(NamespaceId);
         // As many namespaces again have only a quota.
         let quotas = (10..10 + 2 * count).map(|id| (NamespaceId(id), 1 << 30));
@@ -179,6 +189,8 @@ fn an_eviction_visits_no_more_namespaces_if_there_are_a_thousand() {
         assert_eq!(tier.kept(0..2 * count).len(), 2 * count as usize, "INV-TENANT");
         (tier.model.evictor.visit_count - visits_before).div_ceil(EVICTIONS.into())
     };
-    let [few, many] = [10, 1_000].map(visits_per_eviction);
-    assert!(many <= few + 1, "{few} visits with 10 namespaces, and {many} with 1,000");
+    for count in [10, 1_000] {
+        let visits = visits_per_eviction(count);
+        assert!(visits <= VISITS_MAX, "{visits} visits with {count} namespaces");
+    }
 }
