@@ -55,7 +55,12 @@ impl CertsFolder {
 
 /// Returns the shell scripts in a section of the security guide.
 fn guide_scripts(heading: &str) -> Vec<String> {
-    let page = fs::read_to_string("docs/operations/security.md").expect("the page exists");
+    scripts_in("docs/operations/security.md", heading)
+}
+
+/// Returns the shell scripts in a section of a page.
+fn scripts_in(path: &str, heading: &str) -> Vec<String> {
+    let page = fs::read_to_string(path).expect("the page exists");
     let section =
         page.split("\n## ").find(|section| section.starts_with(heading)).expect("the section exists");
     section.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned).collect()
@@ -100,8 +105,11 @@ async fn the_guide_issues_renews_and_replaces_certificates_while_a_node_runs() {
         node.http_port
     ));
 
-    let environment = format!("export HEARTH_ADDR={} HEARTH_TLS_DIR=operator", node.control_address());
-    folder.run_ok(&format!("{environment}\n{}", guide_scripts("Separate tenants")[0]));
+    let environment = format!("export HEARTH_ADDR={}", node.control_address());
+    folder.run_ok(&format!(
+        "{environment}\n{}",
+        scripts_in("docs/operations/tenants.md", "Create a namespace")[0]
+    ));
     let tenant =
         Client::connect(config(&node, Some(&folder.join("team-a")))).await.expect("the node answers");
     put_all(&tenant, &chain(2, 2), BLOCK, AckLevel::Durable).await.expect("every block is stored");
