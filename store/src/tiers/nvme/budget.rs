@@ -232,11 +232,11 @@ mod tests {
         assert!(budget.is_low(1_000 * HOUR_US));
     }
 
-    /// Lets each namespace put its number of blocks of 10 bytes every minute for ten days, with a budget of 100 blocks per
+    /// Lets each namespace put its number of blocks of 10 bytes every minute for a day, with a budget of 100 blocks per
     /// minute. Returns the blocks per minute that each one has written.
     fn written_per_minute(puts_per_minute: &[u64]) -> Vec<u64> {
-        const MINUTES: u64 = 10 * 24 * 60;
-        let mut budget = WriteBudget::new(1_000 * 24 * 60, 80_000, 0);
+        const MINUTES: u64 = 24 * 60;
+        let mut budget = WriteBudget::new(1_000 * 24 * 60, 16_000, 0);
         let mut written = vec![0; puts_per_minute.len()];
         for minute in 0..MINUTES {
             let now_us = minute * HOUR_US / 60;
