@@ -108,6 +108,10 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     }
 
     let client = connect::connect(client_config(&connection)?).await?;
+    // A purge names its namespace in the request, which every release reads.
+    if !matches!(command, Command::Purge(_)) {
+        check_named_namespace(&client).await?;
+    }
     if let Some((layout, hashes)) = command.blocks_mut() {
         commands::select_served_model(&client, layout, hashes).await?;
     }
@@ -120,6 +124,17 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         }
     }
     Ok(status)
+}
+
+/// Refuses `--namespace` while the cluster may have nodes of 0.1.0, which would run the command in the default namespace.
+async fn check_named_namespace(client: &Client) -> anyhow::Result<()> {
+    const VERSION_OF_FIRST_RELEASE: u32 = 1;
+    let is_named = client.config().namespace_of_calls() != client.config().namespace();
+    if is_named && client.admin().policy().await?.finalized_version <= VERSION_OF_FIRST_RELEASE {
+        let problem = "--namespace needs a finished upgrade; run `hearth upgrade finalize`, or use the tenant's certificate";
+        return Err(BadRequest(problem.into()).into());
+    }
+    Ok(())
 }
 
 /// Returns the settings of the client. Prints a warning if its certificate has a problem.

@@ -132,9 +132,9 @@ gateway:
   #   tenants: {research: {keys: /etc/tenants/research, weight: 3}}
   settings: {}
   service: {type: ClusterIP, port: 7500, annotations: {}}
-  # The gateway divides the requested memory, at least 1Gi, among its budgets. 2Gi hold about 480 requests of 131,000 tokens.
+  # The gateway divides the requested memory, at least 1Gi, among its budgets. 2560Mi hold about 480 requests of 131,000 tokens.
   resources:
-    requests: {cpu: "1", memory: 2Gi}
+    requests: {cpu: "1", memory: 2560Mi}
   # For the files that `settings` names, such as the keys of tenants, engine_key, engine_ca and model_folder.
   extraVolumes: []
   extraVolumeMounts: []

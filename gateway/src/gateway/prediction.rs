@@ -113,8 +113,9 @@ impl RenderedPrompt {
     ) -> Result<T, ApiError> {
         if matches!(self.method, TokenizeMethod::Engine) {
             // A slow engine must not occupy the budget of all tenants, so this thread has permits of its own.
+            let mut memory = tenant.open_reservation();
             if let Ok(thread) = Arc::clone(&tenant.memory().tokenizing).try_acquire_owned()
-                && let Some(memory) = tenant.reserve_spare(render_bytes)
+                && memory.resize(render_bytes).is_ok()
             {
                 return run_blocking((thread, memory), move || work(self)).await;
             }

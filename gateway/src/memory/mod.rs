@@ -13,13 +13,14 @@ pub use prompt_cache::{CachedPrompt, PromptCache};
 pub use requests::{MemoryReservation, RequestPool};
 
 /// The default of `--memory`, which equals the request of the Helm chart.
-const DEFAULT_BYTES: usize = 2 << 30;
+const DEFAULT_BYTES: usize = 2_560 << 20;
 /// The least `--memory`. The part that no budget gets must hold the program and a tokenizer.
 pub const MEMORY_BYTES_MIN: usize = 1 << 30;
 /// Estimated memory of one parsed JSON value without its text.
 pub const VALUE_BYTES: usize = 128;
-/// The memory is divided into this many parts. The budgets get 109 of them.
-const PARTS: usize = 128;
+/// The memory is divided into this many parts. The budgets get 109 of them. The rest is for the program, and for what the
+/// allocator keeps after a burst.
+const PARTS: usize = 160;
 
 /// The tokens of segments, by a digest of their tokenizer, salt and text. A session with 100,000 tokens needs 0.5 MB.
 pub type SegmentCache = PromptCache<blake3::Hash, Arc<[u32]>>;

@@ -83,9 +83,9 @@ impl MemoryReservation {
     }
 
     /// Changes the size for optional work, and returns whether it has. Such work exceeds the tenant's guarantee only while
-    /// half of the pool is free, so that it leaves memory for requests.
+    /// an eighth of the pool is free, so that it leaves memory for requests. Hints matter most under overload.
     pub fn resize_if_spare(&mut self, size_bytes: usize) -> bool {
-        self.resize_within(size_bytes, self.pool.half_bytes())
+        self.resize_within(size_bytes, self.pool.capacity_bytes / 8 * 7)
     }
 
     /// Returns all memory to the pool.
@@ -165,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn optional_work_leaves_half_of_the_pool_to_requests() {
+    fn optional_work_leaves_an_eighth_of_the_pool_to_requests() {
         let pool = Arc::new(RequestPool::new(1_000));
-        let mut hints = pool.open("a", 0.5);
-        assert!(!hints.resize_if_spare(501));
-        assert!(hints.resize_if_spare(500));
-        assert!(pool.open("b", 0.5).resize_if_spare(250), "that is its guarantee");
-        assert_eq!(fill(&pool, "a", 0.5).len(), 250);
+        let mut hints = pool.open("a", 0.9);
+        assert!(!hints.resize_if_spare(876));
+        assert!(hints.resize_if_spare(875));
+        assert!(pool.open("b", 0.1).resize_if_spare(50), "that is its guarantee");
+        assert_eq!(fill(&pool, "a", 0.9).len(), 75);
     }
 
     #[test]

@@ -223,7 +223,9 @@ impl GenerateRequest {
 
     /// Returns the most tokens that one choice can have, in a model with a context `window` of that many tokens.
     pub fn choice_tokens_max(&self, window: usize) -> usize {
-        match self.max_tokens() {
+        // Engines differ in which field they read, so the larger one counts.
+        let limits = LIMIT_FIELDS.iter().filter_map(|name| self.fields.get(*name)?.as_u64());
+        match limits.max() {
             _ if self.protocol == Protocol::Embeddings => 0,
             Some(limit) => limit.min(window as u64) as usize,
             None if self.protocol == Protocol::Completions && !self.fields.contains_key("max_tokens") => {

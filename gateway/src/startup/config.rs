@@ -120,7 +120,7 @@ pub struct Settings {
     pub retained_percent: f64,
     /// Memory that the gateway divides among requests, tokenizing and its caches; at least 1GiB. The default holds about 480
     /// requests of 131,000 tokens. Further ones receive the status 503.
-    #[arg(long, value_name = "SIZE", env = "HEARTH_GATEWAY_MEMORY", default_value = "2GiB", help_heading = FIXED)]
+    #[arg(long, value_name = "SIZE", env = "HEARTH_GATEWAY_MEMORY", default_value = "2560MiB", help_heading = FIXED)]
     #[arg(value_parser = parse_memory)]
     pub memory: usize,
     /// Format of the log on standard error.

@@ -110,7 +110,7 @@ fn http_server(public_tls: Option<Arc<ServerConfig>>, memory_bytes: usize) -> Ht
         protocol: ServedProtocol::Http,
         connections_max: CONNECTIONS_MAX,
         // Bodies count here too while they arrive. The gateway's own budget is smaller, so that it refuses them with a status.
-        request_bytes_max: memory_bytes / 2,
+        request_bytes_max: memory_bytes / 5 * 2,
         limits_read_bodies: true,
     }
 }

@@ -11,8 +11,6 @@ use uuid::Uuid;
 use crate::memory::{GatewayMemory, MemoryUse, PromptCache};
 use crate::sessions::{GeneratedCalls, Sessions, StoredResponses};
 
-/// Largest number of parts into which the memory of the tables is divided. Smaller parts would hold too few conversations.
-const SHARES_MAX: usize = 4;
 /// Limit of the prefixes whose length is remembered. Their entries have a fixed size.
 const PREFIXES_MAX: u64 = 1 << 16;
 /// Limit of a tenant's prompts that engines tokenize at the same time. Each occupies a thread.
@@ -55,10 +53,9 @@ pub struct PrefetchCharge<'a> {
 }
 
 impl TenantMemory {
-    /// Creates the tables of one tenant on a gateway with `tenants` tenants. Each budget of `memory` is divided by the number
-    /// of tenants, but by at most [`SHARES_MAX`].
+    /// Creates the tables of one tenant on a gateway with `tenants` tenants. Each budget of `memory` is divided equally.
     pub(super) fn new(memory: &GatewayMemory, tenants: usize) -> Self {
-        let shares = tenants.clamp(1, SHARES_MAX);
+        let shares = tenants.max(1);
         let share_of = |purpose| memory.bytes_for(purpose) / shares;
         let rules = &memory.erasure;
         Self {

@@ -327,7 +327,7 @@ impl Tenant {
     /// generate up to `further_tokens`.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidRequest`]: the request alone exceeds a limit of the tenant. [`ErrorKind::RateLimited`].
+    /// [`ErrorKind::InvalidRequest`]: the request alone exceeds a limit of the tenant.
     pub fn admit_choices(&self, choices: usize, further_tokens: usize) -> Result<(), ApiError> {
         if choices == 1 {
             return Ok(());
@@ -348,7 +348,9 @@ impl Tenant {
                 )));
             }
         }
-        self.take("requests", &self.usage.requests, choices - 1, requests_per_minute)
+        // A second check of the balance would refuse every retry, because the admission has just used what had grown.
+        self.usage.requests.settle(0, choices - 1);
+        Ok(())
     }
 
     /// Charges the `tokens` that an engine is about to compute, unless the tenant has reached its limit per minute.

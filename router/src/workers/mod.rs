@@ -67,6 +67,8 @@ pub struct Fleet {
     sessions: Sessions,
     working_sets: WorkingSets,
     loads_in_flight: LoadsInFlight,
+    /// Whether the fleet adds no further workers, families and reservations.
+    is_full: bool,
 }
 
 /// The inputs of the choice of a worker.
@@ -90,6 +92,7 @@ impl Fleet {
             sessions: Sessions::default(),
             working_sets: WorkingSets::default(),
             loads_in_flight: LoadsInFlight::default(),
+            is_full: false,
         }
     }
 
@@ -108,7 +111,7 @@ impl Fleet {
         }
 
         let mut prior_model = PrefillModel::new(PrefillCurve::PRIOR);
-        let is_full = self.families.len() >= ROUTER_WORKERS_MAX;
+        let is_full = self.is_full || self.families.len() >= ROUTER_WORKERS_MAX;
         let family_model = match self.families.entry(worker.family) {
             Entry::Occupied(entry) => entry.into_mut(),
             // Engines choose the names of their models, and each name is a family.
@@ -117,7 +120,7 @@ impl Fleet {
         };
         // The report of a worker beyond the limit is checked and counted like any other, on a state that is not kept.
         let mut temporary_state = WorkerState::new(*family_model);
-        let kept_state = find_or_add(&mut self.workers, worker, family_model.curve());
+        let kept_state = find_or_add(&mut self.workers, self.is_full, worker, family_model.curve());
         let state = kept_state.unwrap_or(&mut temporary_state);
 
         let mut report_outcome = ReportOutcome::default();
@@ -142,7 +145,7 @@ impl Fleet {
     /// and gets no requests.
     pub fn set_events_lost(&mut self, worker: WorkerRef, has_lost_events: bool) {
         let family_curve = self.family_curve(worker.family);
-        if let Some(state) = find_or_add(&mut self.workers, worker, family_curve) {
+        if let Some(state) = find_or_add(&mut self.workers, self.is_full, worker, family_curve) {
             state.set_events_lost(has_lost_events);
         }
     }
@@ -229,6 +232,18 @@ impl Fleet {
     /// Replaces the last turn of a conversation.
     pub fn record_turn(&mut self, conversation: u64, turn: SessionTurn) {
         self.sessions.record(conversation, turn);
+    }
+
+    /// Returns the number of workers, families and live reservations. Removes the expired reservations first.
+    pub fn count_entries(&mut self, now_ms: u64) -> usize {
+        self.expire(now_ms);
+        self.workers.len() + self.families.len() + self.reservations.len()
+    }
+
+    /// Sets whether the fleet has used up its part of a limit that it shares with others. A full fleet still places
+    /// requests, but reserves nothing and learns nothing about new workers.
+    pub fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
     }
 
     /// Returns the number of remembered conversations.
@@ -457,7 +472,7 @@ impl Fleet {
         node: Option<NodeId>,
         now_ms: u64,
     ) -> RoutingDecision {
-        if routing_request.is_dry_run {
+        if routing_request.is_dry_run || self.is_full {
             return RoutingDecision { placement, reservation: None };
         }
 
@@ -546,10 +561,11 @@ fn worker_on_storing_host(
 /// `None` if the worker is unknown and the limit of workers is reached.
 fn find_or_add(
     workers: &mut BTreeMap<WorkerId, WorkerState>,
+    is_fleet_full: bool,
     worker: WorkerRef,
     family_curve: PrefillCurve,
 ) -> Option<&mut WorkerState> {
-    let is_full = workers.len() >= ROUTER_WORKERS_MAX;
+    let is_full = is_fleet_full || workers.len() >= ROUTER_WORKERS_MAX;
     match workers.entry(worker.id) {
         Entry::Occupied(entry) => Some(entry.into_mut()),
         Entry::Vacant(_) if is_full => None,

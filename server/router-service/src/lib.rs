@@ -302,6 +302,11 @@ impl Routing {
         self.api.reports.running_engines()
     }
 
+    /// Returns the running engines of the namespace with this name.
+    pub fn running_engines_in(&self, namespace: &str) -> Vec<RunningEngine> {
+        self.api.reports.running_engines_in(namespace)
+    }
+
     /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat.
     pub fn models_with_unknown_hashes(&self) -> Vec<String> {
         self.api.reports.models_with_unknown_hashes()

@@ -10,13 +10,16 @@ use hearth_router::catalog::{Catalog, EvictionCounts, PartitionKey, PartitionSta
 use hearth_service_common::metrics::latency::{
     LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
 };
-use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
+use hearth_service_common::metrics::{BoundedLabel, OTHER_LABEL, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use crate::node::OwnNode;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::served_name;
+
+/// Limit of the namespaces whose models have labels of their own. The exporter keeps a counter until the process ends.
+const LABELLED_NAMESPACES_MAX: usize = 64;
 
 /// Records lookups and placements.
 pub(crate) struct RouterMetrics {
@@ -108,6 +111,10 @@ impl RouterMetrics {
     /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
     fn model_label(&self, namespace: NamespaceId, model: &str) -> Arc<str> {
         let mut models = self.models.lock();
+        let is_new_tenant = namespace != NamespaceId::DEFAULT && !models.contains_key(&namespace);
+        if is_new_tenant && models.len() >= LABELLED_NAMESPACES_MAX {
+            return OTHER_LABEL.into();
+        }
         models.entry(namespace).or_default().value(model, || self.node.display_name(namespace, model))
     }
 }

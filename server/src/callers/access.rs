@@ -211,15 +211,15 @@ pub(crate) struct AccessControl {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{detail}")]
 pub(crate) struct AccessError {
-    /// The reason for programs.
-    pub(crate) reason: RefusalReason,
+    /// The reason for programs; `None` if this node cannot decide yet, so that the caller tries another one.
+    pub(crate) reason: Option<RefusalReason>,
     /// The reason and the fix for people.
     pub(crate) detail: String,
 }
 
 impl AccessError {
     fn not_allowed(detail: impl ToString) -> Self {
-        Self { reason: RefusalReason::NotAllowed, detail: detail.to_string() }
+        Self { reason: Some(RefusalReason::NotAllowed), detail: detail.to_string() }
     }
 }
 
@@ -318,13 +318,21 @@ impl AccessControl {
     fn find_namespace(&self, name: Option<&str>) -> Result<NamespaceId, AccessError> {
         let Some(name) = name else { return Ok(NamespaceId::DEFAULT) };
         let Some(cluster) = self.cluster.get() else { return Ok(NamespaceId::DEFAULT) };
-        let Some(namespace) = cluster.find_namespace(name) else {
+        if let Some(namespace) = cluster.find_namespace(name) {
+            return Ok(namespace);
+        }
+
+        // A gateway erases all its conversations when it learns that its namespace is deleted.
+        if !cluster.knows_earlier_purges() || cluster.is_detached() {
             let detail = format!(
-                "namespace {name:?} does not exist; an operator can create it with `hearth namespace put {name}`"
+                "this node does not know the namespace {name:?}, and is not up to date with its cluster; use another node"
             );
-            return Err(AccessError { reason: RefusalReason::UnknownNamespace, detail });
-        };
-        Ok(namespace)
+            return Err(AccessError { reason: None, detail });
+        }
+        let detail = format!(
+            "namespace {name:?} does not exist; an operator can create it with `hearth namespace put {name}`"
+        );
+        Err(AccessError { reason: Some(RefusalReason::UnknownNamespace), detail })
     }
 
     /// Whether the caller may read the names of models and tenants in the metrics. With TLS, that needs a role with

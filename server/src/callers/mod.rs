@@ -5,7 +5,7 @@ mod access;
 mod call_turns;
 mod command_log;
 
-pub(crate) use access::{AccessControl, client_call, is_node_call};
+pub(crate) use access::{AccessControl, AccessError, client_call, is_node_call};
 #[cfg(test)]
 pub(crate) use access::{CALLS, has_access};
 pub(crate) use call_turns::{CallTurns, take_turns};

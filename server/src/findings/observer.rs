@@ -163,9 +163,7 @@ impl NodeObserver {
         if let Some(tls) = self.cluster.tls() {
             findings.extend(CertificateFacts::read_for_tenant(tls, namespace).findings(SystemTime::now()));
         }
-        let mut running_engines = self.routing.running_engines();
-        running_engines.retain(|engine| engine.namespace == namespace);
-        findings.extend(engines::findings(&running_engines));
+        findings.extend(engines::findings(&self.routing.running_engines_in(namespace)));
         findings
     }
 

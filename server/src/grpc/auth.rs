@@ -8,7 +8,7 @@ use hearth_service_common::grpc::request::{AllNamespaces, CallerAddress, CallerN
 use hearth_service_common::grpc::status::refused;
 use tonic::metadata::MetadataMap;
 
-use crate::callers::AccessControl;
+use crate::callers::{AccessControl, AccessError};
 
 /// Middleware that refuses calls that are meant for another cluster (INV-MEMBER). It then identifies the caller, and
 /// refuses calls to which its role has no access (INV-TENANT).
@@ -28,7 +28,8 @@ pub(crate) async fn authorize(
 
     let namespace = match access.check(&request) {
         Ok(namespace) => namespace,
-        Err(error) => return refused(error.reason, error.detail).into_http(),
+        Err(AccessError { reason: Some(reason), detail }) => return refused(reason, detail).into_http(),
+        Err(AccessError { reason: None, detail }) => return tonic::Status::unavailable(detail).into_http(),
     };
     request.extensions_mut().insert(CallerNamespace(namespace));
     if access.covers_all_namespaces(&request) {

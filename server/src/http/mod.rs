@@ -164,6 +164,9 @@ async fn authorize(State(access): State<AccessControl>, mut request: Request, ne
             request.extensions_mut().insert(CallerNamespace(namespace));
             next.run(request).await
         }
+        Err(error) if error.reason.is_none() => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response()
+        }
         Err(error) if request.uri().path() == "/" => {
             (StatusCode::FORBIDDEN, format!("{error}\n{}", console::CERTIFICATE_HINT)).into_response()
         }

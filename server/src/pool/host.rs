@@ -12,7 +12,7 @@ use hearth_proto::frame::CopyHead;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::v1::retention_client::RetentionClient;
-use hearth_proto::{BlockId, NodeId, TraceParent, v1};
+use hearth_proto::{BlockId, NamespaceId, NodeId, TraceParent, v1};
 use hearth_router_service::PrefetchCall;
 use hearth_service_common::peers::{open_channel, request_in};
 use parking_lot::Mutex;
@@ -52,6 +52,10 @@ impl ClusterHost {
     /// Sends a prefetch of the router to the node with the blocks. Returns the outcome for each block; `None` if the node
     /// does not answer in time.
     pub(crate) async fn prefetch_on_source(&self, call: &PrefetchCall) -> Option<Vec<v1::PrefetchOutcome>> {
+        // A node of 0.1.0 would ignore the namespace, and move the blocks of the default one (INV-TENANT).
+        if call.namespace != NamespaceId::DEFAULT && self.cluster.admits_first_release() {
+            return None;
+        }
         let message = v1::PrefetchBlocksRequest {
             keys: call.keys.iter().map(|key| key.0.to_vec().into()).collect(),
             node_id: call.destination.0,

@@ -26,6 +26,11 @@ async fn choices_that_alone_exceed_a_limit_reach_no_engine() {
         (PATHS[0], json!({ "n": 1_000.0 }), "whole number"),
         (PATHS[0], json!({ "n": u64::MAX }), "ask for at most"),
         (COMPLETIONS, json!({ "prompt": "Well?", "n": 1, "best_of": 1_000 }), "the 1000 choices"),
+        (
+            COMPLETIONS,
+            json!({ "prompt": "Well?", "n": 1_000, "max_tokens": 8_000, "max_completion_tokens": 1 }),
+            "the 1000 choices",
+        ),
         (COMPLETIONS, json!({ "prompt": vec!["Well?"; 50], "n": 20 }), "the 1000 choices"),
         (COMPLETIONS, json!({ "prompt": vec![[1, 2]; 1_000] }), "the 1000 choices"),
     ] {
@@ -46,6 +51,16 @@ async fn each_choice_counts_as_a_request_of_the_minute() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let fixture = Fixture::start_with(1, &tenant(&keys, "a", "requests_per_minute = 2"), answer).await;
     assert_eq!(ask(&fixture, "a", PATHS[0], json!({ "n": 2 })).await.status, StatusCode::OK);
+    assert_eq!(status(&fixture, "a").await, Some(StatusCode::TOO_MANY_REQUESTS));
+}
+
+#[tokio::test]
+async fn the_last_request_of_an_allowance_may_have_several_choices() {
+    let keys = tempfile::tempdir().expect("a temporary folder");
+    let fixture = Fixture::start_with(1, &tenant(&keys, "a", "requests_per_minute = 2"), answer).await;
+    for choices in [1, 2] {
+        assert_eq!(ask(&fixture, "a", PATHS[0], json!({ "n": choices })).await.status, StatusCode::OK);
+    }
     assert_eq!(status(&fixture, "a").await, Some(StatusCode::TOO_MANY_REQUESTS));
 }
 

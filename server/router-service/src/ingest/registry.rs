@@ -27,10 +27,10 @@ use super::sources::{EventSink, SourceStatus, StatusView, ZmqSubscriber};
 use super::{EngineFeed, PublisherAddress};
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 use crate::node::OwnNode;
-use crate::non_empty;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::{split_namespace, with_namespace};
 use crate::usage::RecentUsage;
+use crate::{non_empty, unix_ms};
 
 /// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
@@ -40,6 +40,8 @@ const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without a connection to its publisher after which a registration may expire. The router has discarded the
 /// publisher's blocks long before, so a new registration loses nothing.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
+/// Limit of the workers and reservations of all namespaces. It exceeds what one fleet can have.
+const FLEET_ENTRIES_MAX: usize = 1 << 19;
 /// Interval at which the router looks for expired registrations. Each search locks the status of every publisher.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -248,6 +250,7 @@ impl Registry {
             self.reports.expire_engines();
             self.fleets.retain(|namespace| self.node.has_namespace(namespace));
             self.fleets.limit_sessions(ROUTER_SESSIONS_MAX);
+            self.fleets.limit_entries(FLEET_ENTRIES_MAX, unix_ms());
             tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
         }
     }

@@ -158,6 +158,13 @@ impl EngineReports {
             .collect()
     }
 
+    /// Returns the running engines of the namespace with this name.
+    pub(crate) fn running_engines_in(&self, namespace_name: &str) -> Vec<RunningEngine> {
+        let Some(cluster) = self.node.cluster() else { return Vec::new() };
+        let Some(namespace) = cluster.find_namespace(namespace_name) else { return Vec::new() };
+        self.engines_of(cluster, namespace, namespace_name)
+    }
+
     /// Returns the running engines of a namespace.
     fn engines_of(
         &self,

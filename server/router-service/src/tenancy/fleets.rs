@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use hearth_proto::NamespaceId;
+use hearth_proto::limits::SharedUse;
 use hearth_router::placement::PlacementSettings;
 use hearth_router::workers::Fleet;
 use parking_lot::Mutex;
@@ -49,6 +50,19 @@ impl Fleets {
         }
     }
 
+    /// Stops or resumes the growth of each fleet, so that all share a limit of `entries_max` workers and reservations.
+    pub(crate) fn limit_entries(&self, entries_max: usize, now_ms: u64) {
+        let fleets = self.all();
+        let mut counts = Vec::new();
+        for fleet in &fleets {
+            counts.push(fleet.lock().count_entries(now_ms));
+        }
+        let total = counts.iter().sum();
+        for (fleet, own) in fleets.iter().zip(counts) {
+            fleet.lock().set_full(!SharedUse { own, total }.allows(1, entries_max));
+        }
+    }
+
     fn all(&self) -> Vec<Arc<Mutex<Fleet>>> {
         self.0.lock().values().cloned().collect()
     }
@@ -57,9 +71,25 @@ impl Fleets {
 #[cfg(test)]
 mod tests {
     use hearth_router::placement::WorkerId;
-    use hearth_router::workers::SessionTurn;
+    use hearth_router::workers::{FamilyId, SessionTurn, WorkerRef, WorkerReport};
 
     use super::*;
+
+    #[test]
+    fn only_a_fleet_beyond_its_part_of_the_limit_stops_growing() {
+        let fleets = Fleets::default();
+        let add_workers = |namespace, ids: std::ops::Range<u64>| {
+            let fleet = fleets.of(NamespaceId(namespace));
+            for id in ids {
+                let worker = WorkerRef { id: WorkerId(id), family: FamilyId(0) };
+                fleet.lock().apply_report(worker, &WorkerReport::default(), 0);
+            }
+            fleet.lock().count_entries(0)
+        };
+        assert_eq!([add_workers(1, 0..160), add_workers(2, 0..1)], [161, 2]);
+        fleets.limit_entries(160, 0);
+        assert_eq!([add_workers(1, 160..165), add_workers(2, 1..6)], [161, 7]);
+    }
 
     #[test]
     fn the_namespaces_with_the_most_sessions_lose_theirs_first() {
