@@ -123,7 +123,9 @@ impl Tls {
 pub(crate) fn explain(error: &rustls::Error) -> &'static str {
     let rustls::Error::InvalidCertificate(error) = error else { return UNUSABLE };
     match error {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired; issue a new one",
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "has expired; renew it, as `hearth certs renew` does"
+        }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
             "is not valid yet; compare the clocks of the hosts"
         }

@@ -334,17 +334,23 @@ impl Tenant {
         }
         let TenantSettings { requests_per_minute, tokens_per_minute, concurrent_requests, .. } =
             self.settings;
-        for (amount, limit, unit) in [
-            (choices, concurrent_requests, "concurrent requests"),
-            (choices, requests_per_minute.map(|limit| limit as usize), "requests per minute"),
-            (further_tokens, tokens_per_minute.map(|limit| limit as usize), "tokens per minute"),
+        let shorter_choices = ", or for shorter ones with `max_tokens`";
+        for (amount, limit, unit, other_fix) in [
+            (choices, concurrent_requests, "concurrent requests", ""),
+            (choices, requests_per_minute.map(|limit| limit as usize), "requests per minute", ""),
+            (
+                further_tokens,
+                tokens_per_minute.map(|limit| limit as usize),
+                "tokens per minute",
+                shorter_choices,
+            ),
         ] {
             if let Some(limit) = limit
                 && amount > limit
             {
                 return Err(ApiError::invalid(format!(
                     "the {choices} choices of the request can exceed the limit of {limit} {unit}; ask for fewer \
-                     choices, or for shorter ones with `max_tokens`"
+                     choices{other_fix}"
                 )));
             }
         }

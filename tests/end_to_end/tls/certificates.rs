@@ -21,7 +21,7 @@ async fn both_ends_explain_a_refused_certificate() {
     let foreign = issue(&CertificateAuthority::new().expect("keys"), -60, 3_600);
     std::fs::write(foreign.path().join("ca.crt"), authority.pem()).expect("the folder is writable");
     for (certificate, expected) in [
-        (issue(&authority, -60, -30), "has expired; issue a new one"),
+        (issue(&authority, -60, -30), "has expired; renew it, as `hearth certs renew` does"),
         (issue(&authority, 3_000, 3_600), "is not valid yet; compare the clocks"),
         (foreign, UNKNOWN_AUTHORITY),
     ] {
@@ -64,7 +64,8 @@ async fn connections_end_when_their_certificate_expires() {
     let client = raw_client(short.path());
     assert!(get(connect(&client, node.http_port).await, "/workers").await.starts_with("HTTP/1.1 200"));
     OpenConnections::open(&node, short.path()).await.wait_until_closed().await;
-    wait_for_log(&node, "the certificate of the client has expired; issue a new one").await;
+    wait_for_log(&node, "the certificate of the client has expired; renew it, as `hearth certs renew` does")
+        .await;
     // The client cannot resume its earlier session, which would skip the verification.
     let error = connect(&client, node.http_port).await.read(&mut [0]).await.expect_err("it is refused");
     assert!(error.to_string().contains("CertificateExpired"), "{error}");

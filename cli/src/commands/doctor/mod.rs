@@ -250,6 +250,9 @@ impl Examination {
                 let message = format!("no node is usable at {addresses}: {error}");
                 let fix = match error {
                     DiscoveryError::TwoClusters(_) => "check each cluster with its own --addr",
+                    DiscoveryError::Certificate { .. } | DiscoveryError::Refused { .. } => {
+                        "correct that, or set --tls-dir to another certificate of the cluster"
+                    }
                     _ => {
                         "set --addr to the --listen address of a running node and, for a cluster with TLS, --tls-dir to a \
                          certificate of its authority"

@@ -94,7 +94,8 @@ impl Control {
             let listed_names: Vec<_> = names.into_iter().take(LISTED_NAMES_MAX).collect();
             let detail = format!(
                 "no engine of the namespace has registered this model, so nothing was erased; the served names are \
-                 {listed_names:?}. For a tenant's model, use --namespace, and for blocks of other clients, --layout-model"
+                 {listed_names:?}. For a tenant's model, use --namespace; for blocks of other clients, --layout-model; \
+                 and for a gateway's engines without the adapter, --all-models"
             );
             return Err(refused(RefusalReason::Malformed, detail));
         }
