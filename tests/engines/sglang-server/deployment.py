@@ -1,4 +1,4 @@
-"""One node, two SGLang servers that use it, and a server without a store whose answers are the reference."""
+"""One node with TLS, a tenant's two SGLang servers that use it, and a server without a store whose answers are the reference."""
 
 import json
 import os
@@ -15,7 +15,7 @@ import pytest
 from server import ANSWER_SECONDS_MAX, MODEL, PAGE_TOKENS, Completion, Server, is_ready
 from text_model import write_model
 
-from hearth_testkit import free_port, start_node, until
+from hearth_testkit import Certificates, free_port, start_node, until
 
 STORED_TOKENS = 8 * PAGE_TOKENS
 """The complete pages of a prompt. SGLang loads nothing for fewer than 256 tokens."""
@@ -36,7 +36,9 @@ class Deployment:
         self.changed_model = folder / "changed"
         write_model(self.original_model, seed=1)
         write_model(self.changed_model, seed=2)
-        self.node = start_node(self._binaries / "hearthd", folder / "node", host_capacity="512MiB", nvme_capacity="0")
+        self._certificates = Certificates(self._binaries / "hearth", folder / "certificates")
+        options = {"host_capacity": "512MiB", "nvme_capacity": "0", "certificates": self._certificates}
+        self.node = start_node(self._binaries / "hearthd", folder / "node", **options)
         self.reference = self._create_server("reference", [])
         """The server without a store."""
         self.first = self._create_server("first", self._engine_flags("first"))
@@ -106,7 +108,7 @@ class Deployment:
         """Starts a gateway in front of the servers with these names, and returns its address."""
         listen = f"127.0.0.1:{free_port()}"
         command = [self._binaries / "hearth-gateway", "--listen", listen]
-        command += ["--addr", self.node.addr]
+        command += ["--addr", self.node.addr, "--tls-dir", self._certificates.gateway]
         for instance in instances:
             command += ["--engine", f"{instance}={self.servers[instance].url}"]
         with (self._folder / "gateway.log").open("ab") as log:
@@ -120,7 +122,7 @@ class Deployment:
 
     def run_hearth(self, *arguments: str) -> str:
         """Runs a command of `hearth` that must succeed, and returns its output."""
-        command = [self._binaries / "hearth", "--addr", self.node.addr, *arguments]
+        command = [self._binaries / "hearth", "--addr", self.node.addr, "--tls-dir", self._certificates.engine, *arguments]
         result = subprocess.run(command, check=False, capture_output=True, text=True)
         assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout
@@ -132,7 +134,7 @@ class Deployment:
 
     def _create_server(self, name: str, flags: list[str]) -> Server:
         shutil.copytree(self.original_model, self._folder / name)
-        return Server(self._folder / name, self._folder / f"{name}.log", *flags)
+        return Server(self._folder / name, self._folder / f"{name}.log", *flags, HEARTH_TLS_DIR=str(self._certificates.engine))
 
     def _count_layouts_with(self, prompt: list[int]) -> int:
         layouts: list[dict[str, Any]] = self.node.lookup(MODEL, prompt).get("layouts", [])

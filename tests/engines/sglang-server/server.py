@@ -50,11 +50,12 @@ class Completion:
 class Server:
     """`sglang serve` under the shim. Owns the server's processes, and keeps its port and its log over restarts."""
 
-    def __init__(self, model: Path, log: Path, *flags: str) -> None:
+    def __init__(self, model: Path, log: Path, *flags: str, **variables: str) -> None:
         port = free_port()
         self.url = f"http://127.0.0.1:{port}"
         self.model = model
         self._log = log
+        self._variables = variables
         shim = Path(__file__).with_name("cpu_shim.py")
         self._command = [sys.executable, shim, "serve", model, "--port", str(port), *COMMON_FLAGS, *flags]
         self._process: subprocess.Popen[bytes] | None = None
@@ -62,7 +63,7 @@ class Server:
     def start(self) -> None:
         """Starts the server without waiting."""
         # One thread suffices for the model, and several wait for each other on a busy machine.
-        variables = os.environ | {"OMP_NUM_THREADS": "1"}
+        variables = os.environ | {"OMP_NUM_THREADS": "1"} | self._variables
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, env=variables, stdout=log, stderr=log, start_new_session=True)
 

@@ -92,7 +92,7 @@ def costs_when_idle(deployment: Deployment, tokens: list[int]) -> list[dict[str,
 
     def candidates() -> list[dict[str, Any]]:
         query = {"chain": {"model": MODEL, "token_ids": tokens}, "dry_run": True, "explain": True}
-        return httpx.post(f"http://{deployment.node.http}/v1/place", json=query).raise_for_status().json()["candidates"]
+        return deployment.node.call("/v1/place", query, deployment.node.certificates.gateway)["candidates"]
 
     until(lambda: not any(each["terms"].get("queue_s") for each in candidates()))
     return candidates()
