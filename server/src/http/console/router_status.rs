@@ -4,8 +4,10 @@ use std::time::Instant;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
+use hearth_proto::NamespaceId;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::router::ServedModel;
+use hearth_service_common::grpc::request::CallerNamespace;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tower::ServiceExt;
@@ -36,8 +38,12 @@ impl RouterStatus {
     /// Returns the status of the router, or a message for people if the router does not answer.
     pub(super) async fn fetch(state: &HttpState) -> Result<Self, String> {
         // These routes answer here if this node is the router, and otherwise forward the request.
+        // The answer covers all namespaces.
         let routes = state.routing.with_forwarding(router_routes(state.clone()));
-        let request = Request::get("/console/router").body(Body::empty()).expect("the path is valid");
+        let request = Request::get("/console/router")
+            .extension(CallerNamespace(NamespaceId::DEFAULT))
+            .body(Body::empty())
+            .expect("the path is valid");
         let Ok(response) = routes.oneshot(request).await;
 
         // A body that is unreadable or not JSON becomes null, which the last step reports as invalid.
