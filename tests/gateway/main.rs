@@ -682,7 +682,7 @@ async fn unfinished_bodies_of_one_tenant_leave_memory_for_the_others() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let tenant =
         |name| format!("[tenants.{name}]\nkeys = {:?}\n", Fixture::write_keys(keys.path(), name, name));
-    let settings = format!("memory = \"1GiB\"\n{}", ["a", "b", "c", "d"].map(tenant).concat());
+    let settings = format!("memory = \"1280MiB\"\n{}", ["a", "b", "c", "d"].map(tenant).concat());
     let fixture = Fixture::start_with(1, &settings, |_: &str| Ok("Yes.".into())).await;
     // Each has 48 MiB. The tenant's guarantee of 60 MiB and the common 240 MiB hold six.
     let unfinished = (0..7).map(|_| {
