@@ -10,7 +10,7 @@ use hearth_proto::ClusterId;
 use hearth_proto::frame::RemoteMemory;
 use hearth_proto::limits::STAGING_BYTES;
 
-use super::{RdmaClass, RdmaListener, RdmaTransfers, RegisteredDevice, connect, resolve};
+use super::{PeerAuthentication, RdmaClass, RdmaListener, RdmaTransfers, RegisteredDevice, connect, resolve};
 use crate::drivers::verbs::Access;
 use crate::shm::StagingMemory;
 
@@ -46,7 +46,8 @@ pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) 
         });
         accepting.await
     };
-    let connected = tokio::try_join!(connect(id, device.domain(), ClusterId::default()), accept);
+    let connecting = connect(id, device.domain(), ClusterId::default(), PeerAuthentication::None);
+    let connected = tokio::try_join!(connecting, accept);
     let (reader, writer) = connected.map_err(io::Error::other)?;
     reader.pair().allow_peer_access()?;
 

@@ -46,6 +46,15 @@ pub(crate) enum RdmaConnectError {
     NotHearth(Goodbye),
 }
 
+/// How a new connection identifies its peer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PeerAuthentication {
+    /// Every peer that answers gets access to the memory.
+    None,
+    /// The memory must stay unreachable until the handshake of TLS has ended (INV-TENANT).
+    Tls,
+}
+
 /// Finds the local RDMA device and the route to the peer at `address`, and returns an id that is ready for [`connect`].
 /// `source` selects the local device by its address, if it is given.
 ///
@@ -111,16 +120,21 @@ async fn resolve_address(
 
 /// Connects an id from [`resolve`] to its peer, which must belong to `cluster` unless that id is zero. `domain` must
 /// belong to the device of the id. The returned channel receives nothing until the caller runs [`RdmaChannel::run`].
-/// The peer can access no memory until the caller creates the [`super::ExposedMemory`].
+/// The peer can access no memory until the caller creates the [`super::ExposedMemory`]. With TLS, a device whose driver
+/// does not ensure that is refused.
 ///
 /// *Cancel safety*: dropping the future ends the attempt.
 pub(crate) async fn connect(
     id: Arc<CmId>,
     domain: &Arc<ProtectionDomain>,
     cluster: ClusterId,
+    authentication: PeerAuthentication,
 ) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let events = Arc::clone(id.events());
     let prepared = RdmaChannel::prepare(id, Arc::clone(domain), ConnectionEnd::Connecting)?;
+    if authentication == PeerAuthentication::Tls {
+        prepared.pair.verify_closed_to_peer()?;
+    }
     prepared.pair.connect(&Handshake::new(cluster).encode())?;
 
     let answer =

@@ -23,7 +23,7 @@ pub use channel::rdma_message_bytes_max;
 pub(crate) use channel::{CHANNEL_BYTES, RdmaChannel};
 pub use class::RdmaClass;
 pub use connect::RdmaListener;
-pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};
+pub(crate) use connect::{ConnectionRequest, PeerAuthentication, RdmaConnectError, connect, resolve};
 pub(crate) use device::RegisteredDevice;
 pub use routes::{RdmaRoute, RdmaRoutes};
 pub use source::{DeviceNames, ParseDevicesError, RdmaDevices, split_rdma_addresses};

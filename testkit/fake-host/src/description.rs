@@ -82,6 +82,8 @@ pub enum Refusal {
     GpuWrites,
     /// Every traffic class but the default.
     TrafficClass,
+    /// To close a queue pair to its peer. Like `irdma`, the driver reports success, and keeps it open.
+    AccessFlags,
 }
 
 impl HostDescription {

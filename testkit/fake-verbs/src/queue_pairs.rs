@@ -10,7 +10,7 @@ use std::ffi::c_int;
 use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use hearth_fake_host::NicActivity;
+use hearth_fake_host::{NicActivity, Refusal};
 use rdma_mummy_sys as sys;
 use sys::{ibv_access_flags as flags, ibv_qp_attr_mask as mask, ibv_qp_state as state};
 
@@ -77,9 +77,14 @@ fn create(
         receives: VecDeque::new(),
         has_failed: false,
         state: state::IBV_QPS_RESET,
-        peer_access: 0,
+        peer_access: forced_access(nic),
     };
     (raw, pair)
+}
+
+/// Returns the accesses that the NIC at the position `nic` permits whatever the application requests.
+fn forced_access(nic: usize) -> u32 {
+    if nic_at(nic).refusals.contains(&Refusal::AccessFlags) { ALL_PEER_ACCESS } else { 0 }
 }
 
 /// Makes the queue pair with this number that of the id `handle`, which requests a connection.
@@ -146,11 +151,28 @@ pub unsafe extern "C" fn ibv_modify_qp(
         return 0;
     }
 
-    pair.peer_access = attributes.qp_access_flags;
-    if pair.peer_access != 0 {
-        let domain = pair.domain;
-        HOST.record(nic_at(library.domains[&domain]), NicActivity::OpenedToPeer);
+    let domain = pair.domain;
+    let nic = library.domains[&domain];
+    unsafe { library.pair(raw) }.peer_access = attributes.qp_access_flags | forced_access(nic);
+    if attributes.qp_access_flags != 0 {
+        HOST.record(nic_at(nic), NicActivity::OpenedToPeer);
     }
+    0
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn ibv_query_qp(
+    raw: *mut sys::ibv_qp,
+    attributes: *mut sys::ibv_qp_attr,
+    selected: c_int,
+    _initial: *mut sys::ibv_qp_init_attr,
+) -> c_int {
+    assert_eq!(
+        selected.cast_unsigned(),
+        mask::IBV_QP_ACCESS_FLAGS.0,
+        "the fake reports only the access flags"
+    );
+    unsafe { (*attributes).qp_access_flags = Library::lock().pair(raw).peer_access };
     0
 }
 

@@ -2,6 +2,7 @@
 
 mod matrix;
 
+use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use hearth_client::{GpuPath, TLS_DIR_VARIABLE};
@@ -12,7 +13,8 @@ use hearth_proto::AckLevel;
 use tokio::process::Command;
 
 use self::matrix::Matrix;
-use crate::scenario::SEED;
+use crate::faults::assert_one_warning;
+use crate::scenario::{SEED, Scenario, is_write_to_gpu};
 use crate::worker::{BLOCK_BYTES, BLOCKS, LOCAL_NODE_VARIABLE, Worker};
 
 /// The environment of the node's host, as JSON.
@@ -171,4 +173,28 @@ async fn a_nic_whose_link_comes_up_after_the_start_is_a_finding() {
         .expect("a finding");
     let facts = unused_rdma(&node).await.expect("the finding stays");
     assert!(facts.starts_with("mlx5_3 had no link"), "{facts}");
+}
+
+#[tokio::test]
+async fn a_nic_that_cannot_keep_a_peer_out_is_used_only_without_tls() {
+    let mut description = HostKind::RoceOneSubnet.describe(2);
+    description.nics[2].refusals.push(Refusal::AccessFlags);
+    let fabric = FakeFabric::default();
+    let node_host = fabric.add_host("node", HostKind::RoceOneSubnet.describe(1));
+    let engine_host = fabric.add_host("engine", description.clone());
+    let node = start_with_settings(&node_host, &settings_of_guide()).await;
+
+    let mut worker = tenant_worker(&node, &engine_host, 2, &[]);
+    worker.load_until(SEED, GpuPath::GpuDirect).await;
+    assert_one_warning(&worker, &["the driver of mlx5_2 opens memory to peers", "update the driver"]);
+    let events = fabric.events();
+    let connected = events
+        .iter()
+        .filter(|event| event.host == "engine" && matches!(event.activity, NicActivity::Connected { .. }));
+    assert_eq!(connected.map(|event| event.nic.as_str()).collect::<BTreeSet<_>>(), ["mlx5_3"].into());
+
+    let without_tls = Scenario::start_with(HostKind::RoceOneSubnet.describe(1), description, &[]).await;
+    let mut worker = without_tls.worker(2, &[]);
+    worker.load_until(SEED, GpuPath::GpuDirect).await;
+    assert_eq!(without_tls.nics_of(worker.process_id(), is_write_to_gpu), ["mlx5_2"]);
 }

@@ -20,8 +20,8 @@ use crate::connection::{
 };
 use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
-    CHANNEL_BYTES, ConnectionRequest, RdmaChannel, RdmaConnectError, RdmaDevices, RdmaListener,
-    RdmaTransfers, connect, rdma_message_bytes_max, resolve,
+    CHANNEL_BYTES, ConnectionRequest, PeerAuthentication, RdmaChannel, RdmaConnectError, RdmaDevices,
+    RdmaListener, RdmaTransfers, connect, rdma_message_bytes_max, resolve,
 };
 use crate::service::BlockService;
 use crate::shm::Arena;
@@ -177,7 +177,9 @@ async fn open_channel(
     let registered = registered.map_err(io::Error::other)?;
     let device = registered.map_err(ConnectError::NoRdma)?;
 
-    let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
+    let authentication =
+        if options.tls.is_some() { PeerAuthentication::Tls } else { PeerAuthentication::None };
+    let channel = connect(id, device.domain(), options.cluster.unwrap_or_default(), authentication).await?;
     let (input, output) = split(&channel);
     let pending = PendingMemory::Rdma { channel: Arc::clone(&channel), device };
 

@@ -53,6 +53,15 @@ pub enum VerbsError {
         /// The system's error.
         source: io::Error,
     },
+    /// The driver lets a peer access memory before it is authenticated.
+    #[error(
+        "the driver of {device} opens memory to peers before TLS has authenticated them, so the device is not used; \
+         update the driver, or use another NIC"
+    )]
+    OpenToPeers {
+        /// The name of the device.
+        device: String,
+    },
     /// A function of a library failed.
     #[error("{call} failed")]
     Call {
@@ -68,7 +77,7 @@ impl VerbsError {
     /// Whether the error shows that this process cannot use RDMA at all, because the devices, the libraries or the
     /// kernel's support are missing. It is false if an operation of an existing device has failed.
     pub fn is_absence(&self) -> bool {
-        !matches!(self, Self::Call { .. } | Self::Registration { .. })
+        !matches!(self, Self::Call { .. } | Self::Registration { .. } | Self::OpenToPeers { .. })
     }
 
     /// Returns what an operator can do about the error.
@@ -78,6 +87,7 @@ impl VerbsError {
             Self::NoKernelSupport(_) => "run `modprobe rdma_ucm`, and give a container /dev/infiniband",
             Self::NoDevice => "install ibverbs-providers, and give a container /dev/infiniband",
             Self::Registration { .. } => "raise the limit of locked memory",
+            Self::OpenToPeers { .. } => "update the driver, or use another NIC",
             Self::Call { .. } => "use the address of the network interface that `rdma link` shows",
         }
     }

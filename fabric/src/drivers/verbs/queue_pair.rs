@@ -20,6 +20,9 @@ use super::memory::{Access, MemoryRegion, ProtectionDomain};
 use super::message::Message;
 use super::{VerbsError, check_code, check_errno, check_pointer};
 
+/// The flags with which a peer may read and write.
+const PEER_ACCESS: u32 = access_flags::IBV_ACCESS_REMOTE_READ.0 | access_flags::IBV_ACCESS_REMOTE_WRITE.0;
+
 /// Why the device did not complete a work request. The connection is unusable afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WorkError {
@@ -248,11 +251,28 @@ impl QueuePair {
         self.id.establish()
     }
 
+    /// Verifies that the driver has closed this queue pair to the peer's reads and writes. `irdma` and older versions of
+    /// `bnxt_re` ignore that request, but report the flags that are in force.
+    ///
+    /// *Source*: `irdma_get_ib_acc_flags` and `bnxt_re_modify_qp` in drivers/infiniband/hw of the kernel.
+    pub(crate) fn verify_closed_to_peer(&self) -> Result<(), VerbsError> {
+        let mut attributes = attributes_of(qp_state::IBV_QPS_RESET);
+        // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and pointers.
+        let mut initial: sys::ibv_qp_init_attr = unsafe { zeroed() };
+        let mask = attribute_mask::IBV_QP_ACCESS_FLAGS.0.cast_signed();
+        // SAFETY: `ibv_query_qp` needs an existing queue pair, and writes to both structures before it returns.
+        let answer = unsafe { sys::ibv_query_qp(self.raw(), &raw mut attributes, mask, &raw mut initial) };
+        check_code("ibv_query_qp", answer)?;
+        if attributes.qp_access_flags & PEER_ACCESS != 0 {
+            return Err(VerbsError::OpenToPeers { device: self.domain.device_name() });
+        }
+        Ok(())
+    }
+
     /// Lets the peer of an established connection read and write the memory of the domain that is registered for peers.
     pub(crate) fn allow_peer_access(&self) -> Result<(), VerbsError> {
         let mut attributes = attributes_of(qp_state::IBV_QPS_RTS);
-        attributes.qp_access_flags =
-            (access_flags::IBV_ACCESS_REMOTE_READ | access_flags::IBV_ACCESS_REMOTE_WRITE).0;
+        attributes.qp_access_flags = PEER_ACCESS;
         let mask = attribute_mask::IBV_QP_STATE | attribute_mask::IBV_QP_ACCESS_FLAGS;
         self.modify(attributes, mask.0.cast_signed())
     }

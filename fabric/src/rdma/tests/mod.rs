@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::channel::RdmaChannel;
 use super::class::RdmaClass;
-use super::connect::{RdmaConnectError, RdmaListener, connect, resolve};
+use super::connect::{PeerAuthentication, RdmaConnectError, RdmaListener, connect, resolve};
 use super::transfers::{ExposedMemory, RdmaTransfers};
 use crate::buffer::{BlockBuf, TransitMemory};
 use crate::connection::transports::rdma::{RdmaReadHalf, RdmaWriteHalf, split};
@@ -41,7 +41,7 @@ static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default)
 
 async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
     let id = resolve(address, Some(client_address()), RdmaClass::default()).await?;
-    connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER).await
+    connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER, PeerAuthentication::Tls).await
 }
 
 fn exposed_memory(client: &RdmaChannel) -> ExposedMemory {
