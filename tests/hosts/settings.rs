@@ -17,20 +17,56 @@ fn class_at_node(scenario: &Scenario) -> (u8, u8) {
 }
 
 #[tokio::test]
-async fn device_names_restrict_a_worker_and_wrong_ones_are_reported() {
+async fn device_names_restrict_a_worker() {
     let scenario = Scenario::start(HostKind::FlatVm).await;
-    for (variables, nic, is_wrong) in [
-        (&[("HEARTH_RDMA", "mlx5_6")][..], "mlx5_6", false),
-        (&[("NCCL_IB_HCA", "^mlx5_0,mlx5_1")][..], "mlx5_3", false),
-        (&[("NCCL_IB_HCA", "mlx5_5:1"), ("HEARTH_RDMA", "auto")][..], "mlx5_1", false),
-        (&[("HEARTH_RDMA", "mlx4_9")][..], "mlx5_1", true),
+    for (variables, nic) in [
+        (&[("HEARTH_RDMA", "mlx5_6")][..], "mlx5_6"),
+        (&[("NCCL_IB_HCA", "^mlx5_0,mlx5_1")][..], "mlx5_3"),
+        (&[("NCCL_IB_HCA", "mlx5_5:1"), ("HEARTH_RDMA", "auto")][..], "mlx5_1"),
+        (&[("NCCL_IB_HCA", "mlx5_5:1:0:0,"), ("HEARTH_RDMA", "")][..], "mlx5_5"),
     ] {
         let mut worker = scenario.worker(1, variables);
         worker.load_until(SEED, GpuPath::GpuDirect).await;
         assert_eq!(scenario.nics_of(worker.process_id(), is_write_to_gpu), [nic], "{variables:?}");
-        if is_wrong {
-            assert_one_warning(&worker, &["no RDMA device mlx4_9", "mlx5_0, mlx5_1"]);
-        }
+        assert_eq!(worker.warnings(), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_selection_is_reported_and_uses_no_nic() {
+    let scenario = Scenario::start(HostKind::FlatVm).await;
+    for (variable, cause) in [
+        (("HEARTH_RDMA", "mlx4_9"), "no RDMA device mlx4_9; choose among"),
+        (("HEARTH_RDMA", "10.8.0"), "HEARTH_RDMA=\"10.8.0\" is invalid"),
+        (("NCCL_IB_HCA", "^mlx5_1;mlx5_2"), "NCCL_IB_HCA=\"^mlx5_1;mlx5_2\" is invalid"),
+    ] {
+        let mut worker = scenario.worker(1, &[variable]);
+        worker.load_until(SEED, GpuPath::Tcp).await;
+        assert_eq!(scenario.nics_of(worker.process_id(), |_| true), [""; 0], "{variable:?}");
+        assert!(worker.warnings().iter().any(|warning| warning.contains(cause)), "{}", worker.log());
+    }
+}
+
+#[tokio::test]
+async fn the_files_of_nccl_apply_unless_the_environment_has_the_setting() {
+    let scenario = Scenario::start(HostKind::FlatVm).await;
+    let home = scenario.engine_host.root().display().to_string();
+    let named_file = format!("{home}/named.conf");
+    for (path, lines) in [
+        (format!("{home}/.nccl.conf"), "# Rails\nNCCL_IB_HCA==mlx5_4\r\nNCCL_IB_TC=0x6a\r\n"),
+        (named_file.clone(), "NCCL_IB_HCA=mlx5_6\nNCCL_IB_TC=160"),
+    ] {
+        std::fs::write(path, lines).expect("the folder is writable");
+    }
+    for (variable, nic, traffic_class) in [
+        (("NCCL_CONF_FILE", ""), "mlx5_4", 106),
+        (("NCCL_CONF_FILE", &named_file), "mlx5_6", 160),
+        (("NCCL_IB_HCA", "mlx5_7"), "mlx5_7", 106),
+    ] {
+        let mut worker = scenario.worker(1, &[("HOME", &home), variable]);
+        worker.load_until(SEED, GpuPath::GpuDirect).await;
+        assert_eq!(scenario.nics_of(worker.process_id(), is_write_to_gpu), [nic], "{variable:?}");
+        assert_eq!(class_at_node(&scenario), (traffic_class, 0));
     }
 }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod counters;
 pub(crate) mod cuda;
+pub(crate) mod nccl;
 pub(crate) mod range_pool;
 pub(crate) mod verbs;

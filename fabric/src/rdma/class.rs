@@ -2,6 +2,8 @@
 
 use std::sync::LazyLock;
 
+use crate::drivers::nccl;
+
 /// The highest service level of InfiniBand.
 const SERVICE_LEVEL_MAX: u8 = 15;
 
@@ -27,17 +29,16 @@ impl Default for RdmaClass {
     }
 }
 
-/// Returns the number in the first of these environment variables that has a valid one, from 0 to `limit`. Invalid values
-/// are logged and skipped. As for NCCL, the value -1 selects the system's default, for which the result is `None`.
-fn read_number(variables: [&str; 2], limit: u8) -> Option<u8> {
-    for variable in variables {
-        let Ok(text) = std::env::var(variable) else { continue };
-        if text.trim() == "-1" {
-            return None;
-        }
-        match text.trim().parse::<u8>() {
-            Ok(number) if number <= limit => return Some(number),
-            _ => tracing::warn!("ignored {variable}={text}: set it to a decimal number from 0 to {limit}"),
+/// Returns the number in Hearth's environment variable, or else in NCCL's setting, from 0 to `limit`. Invalid values are
+/// logged and skipped. As for NCCL, the value -1 selects the system's default, for which the result is `None`.
+fn read_number([own_name, nccl_name]: [&str; 2], limit: u8) -> Option<u8> {
+    let own = std::env::var(own_name).ok().map(|text| (own_name, text.trim().parse().ok(), text));
+    let borrowed = nccl::read_setting(nccl_name).map(|text| (nccl_name, nccl::parse_number(&text), text));
+    for (name, number, text) in own.into_iter().chain(borrowed) {
+        match number {
+            Some(-1) => return None,
+            Some(number) if (0..=i64::from(limit)).contains(&number) => return Some(number as u8),
+            _ => tracing::warn!("ignored {name}={text}: set it to a decimal number from 0 to {limit}"),
         }
     }
     None

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::routes::{
     LocalNic, NicAddress, RAILS_MAX, RdmaRoute, RdmaRoutes, plan_loopback_routes, plan_routes, retain_fast,
 };
+use crate::drivers::nccl;
 use crate::drivers::verbs::{LinkLayer, RailPosition, RdmaPort};
 use crate::topology::Locality;
 
@@ -29,7 +30,7 @@ pub enum RdmaDevices {
     Auto,
     /// The devices with these IP addresses or GIDs.
     Addresses(Vec<IpAddr>),
-    /// The devices with some names. If no device has any of the names, this is the same as `Auto`.
+    /// The devices with some names.
     Names(DeviceNames),
 }
 
@@ -66,20 +67,22 @@ enum NameMatching {
 pub struct ParseDevicesError;
 
 impl RdmaDevices {
-    /// Reads `HEARTH_RDMA`, or else `NCCL_IB_HCA`. The default applies if neither is set and valid.
+    /// Reads `HEARTH_RDMA`, or else NCCL's setting `NCCL_IB_HCA`. The default applies if neither is set. An invalid value turns
+    /// RDMA off, because blocks travel unencrypted, and must not reach a network that the operator has meant to leave out.
     pub fn from_environment() -> Self {
-        if let Ok(text) = std::env::var(RDMA_VARIABLE) {
-            match text.parse() {
-                Ok(devices) => return devices,
-                Err(error) => warn_once(format!("ignored {RDMA_VARIABLE}={text}: {error}")),
-            }
-        }
-        if let Ok(text) = std::env::var(NCCL_VARIABLE)
-            && let Some(names) = DeviceNames::parse(&text, NameMatching::AsNccl)
-        {
-            return Self::Names(names);
-        }
-        Self::Auto
+        let own_text = std::env::var_os(RDMA_VARIABLE).unwrap_or_default().to_string_lossy().into_owned();
+        let (variable, parsed, text) = if own_text.trim().is_empty() {
+            let Some(text) = nccl::read_setting(NCCL_VARIABLE) else { return Self::Auto };
+            (NCCL_VARIABLE, DeviceNames::parse(&text, NameMatching::AsNccl).map(Self::Names), text)
+        } else {
+            (RDMA_VARIABLE, own_text.parse().ok(), own_text)
+        };
+        parsed.unwrap_or_else(|| {
+            warn_once(format!(
+                "blocks use TCP, because {variable}={text:?} is invalid; in {RDMA_VARIABLE}, {ParseDevicesError}"
+            ));
+            Self::Off
+        })
     }
 
     /// Returns the routes from the selected devices of this host to a node, the best first. `addresses` is the
@@ -131,11 +134,7 @@ impl RdmaDevices {
     /// selected device that is not slow contributes one address, with the port of `wildcard`: the GID of an InfiniBand
     /// port, or else an IP address, preferably of the wildcard's family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
-        let mut nics = match self {
-            // Blocks travel unencrypted, so a node never falls back to a device that its operator has left out.
-            Self::Names(names) => names.select_nics(&RdmaPort::all()),
-            _ => self.nics(),
-        };
+        let mut nics = self.nics();
         // Each NIC is represented by its first address, so the preferred ones move to the front.
         nics.retain(|nic| !nic.addresses.is_empty());
         for nic in &mut nics {
@@ -171,8 +170,7 @@ impl RdmaDevices {
         selected.iter().map(|port| port.device_name.clone()).collect()
     }
 
-    /// Returns the NICs of this host that this setting selects. If a list of names names no device of this host, the result is
-    /// that of `Auto`.
+    /// Returns the NICs of this host that this setting selects.
     fn nics(&self) -> Vec<LocalNic> {
         let ports = RdmaPort::all();
         match self {
@@ -187,11 +185,8 @@ impl RdmaDevices {
             Self::Addresses(addresses) => {
                 addresses.iter().map(|address| nic_with_address(*address)).collect()
             }
-            Self::Names(names) => {
-                // Blocks travel unencrypted, so no other device replaces a selected one that is down.
-                let names_no_device = !names.is_exclusion && names.select(&ports).is_empty();
-                if names_no_device { Self::Auto.nics() } else { names.select_nics(&ports) }
-            }
+            // Blocks travel unencrypted, so no other device replaces a selected one that is down or missing.
+            Self::Names(names) => names.select_nics(&ports),
         }
     }
 }
@@ -201,15 +196,17 @@ impl FromStr for RdmaDevices {
 
     /// Parses `off`, `auto`, comma-separated addresses, or [`DeviceNames`].
     fn from_str(text: &str) -> Result<Self, ParseDevicesError> {
-        if text == "off" {
+        let text = text.trim();
+        if text.eq_ignore_ascii_case("off") {
             return Ok(Self::Off);
         }
-        if text == "auto" {
+        if text.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
-        let addresses: Result<Vec<IpAddr>, _> =
-            text.split(',').map(|address| address.trim().parse()).collect();
-        if let Ok(addresses) = addresses {
+        let addresses: Result<Vec<IpAddr>, _> = split_list(text).map(str::parse).collect();
+        if let Ok(addresses) = addresses
+            && !addresses.is_empty()
+        {
             return Ok(Self::Addresses(addresses));
         }
         let names = DeviceNames::parse(text, NameMatching::Exact).ok_or(ParseDevicesError)?;
@@ -219,16 +216,16 @@ impl FromStr for RdmaDevices {
 
 impl DeviceNames {
     /// Parses a list in the syntax of `NCCL_IB_HCA`: an optional `^`, which excludes the devices, an optional `=`, which
-    /// requires whole names, and comma-separated names. Returns `None` if a name is invalid.
+    /// requires whole names, and comma-separated names. Returns `None` if a name is invalid, or if there is none.
     fn parse(text: &str, matching: NameMatching) -> Option<Self> {
         let is_exclusion = text.starts_with('^');
         let after_caret = text.strip_prefix('^').unwrap_or(text);
         let is_prefix = matching == NameMatching::AsNccl && !after_caret.starts_with('=');
         let list = after_caret.strip_prefix('=').unwrap_or(after_caret);
 
-        let mut names = Vec::new();
-        for entry in list.split(',') {
-            names.push(PortName::parse(entry.trim())?);
+        let names: Vec<PortName> = split_list(list).map(PortName::parse).collect::<Option<_>>()?;
+        if names.is_empty() {
+            return None;
         }
         Some(Self { names, is_exclusion, is_prefix })
     }
@@ -303,16 +300,19 @@ impl DeviceNames {
 }
 
 impl PortName {
-    /// Parses `mlx5_0` or `mlx5_0:1`. The name of a device begins with a letter.
+    /// Parses `DEVICE[:PORT[:RAIL[:PLANE]]]`, such as `mlx5_0:1`. The name of a device begins with a letter. An empty port or
+    /// -1 names all ports. The rail and the plane select nothing, and Hearth derives both from the addresses.
     fn parse(text: &str) -> Option<Self> {
-        if !text.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
-            return None;
-        }
-        let Some((device, port_number)) = text.split_once(':') else {
-            return Some(Self { device: text.to_owned(), port_number: None });
+        let mut fields = text.split(':');
+        let device = fields.next()?;
+        let is_name = device.starts_with(|letter: char| letter.is_ascii_alphabetic())
+            && device.chars().all(|letter| letter.is_ascii_alphanumeric() || "_-.".contains(letter));
+        let port_number = match fields.next() {
+            None | Some("" | "-1") => None,
+            Some(number) => Some(number.parse().ok()?),
         };
-        let port_number = port_number.parse().ok()?;
-        Some(Self { device: device.to_owned(), port_number: Some(port_number) })
+        let has_valid_rest = fields.all(|field| field.is_empty() || field.parse::<i32>().is_ok());
+        (is_name && has_valid_rest).then(|| Self { device: device.to_owned(), port_number })
     }
 }
 
@@ -323,7 +323,12 @@ fn is_preferred(address: &NicAddress, wildcard: SocketAddr) -> bool {
 
 /// Splits the comma-separated RDMA addresses that a node reports, and returns as many as a client uses.
 pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
-    addresses.split(',').filter(|address| !address.is_empty()).take(RAILS_MAX)
+    split_list(addresses).take(RAILS_MAX)
+}
+
+/// Returns the entries of a comma-separated list, without the empty ones.
+fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
 }
 
 /// Logs a warning about this host's configuration, unless this process has logged the same text before. The warning would
@@ -397,12 +402,22 @@ mod tests {
 
     #[test]
     fn devices_are_given_by_address_or_by_name() {
-        assert_eq!("off".parse(), Ok(RdmaDevices::Off));
+        assert_eq!(["off".parse(), " OFF\r".parse()], [Ok(RdmaDevices::Off), Ok(RdmaDevices::Off)]);
         assert_eq!("auto".parse(), Ok(RdmaDevices::Auto));
         let addresses = [[10, 8, 0, 1], [10, 9, 0, 1]].map(IpAddr::from).into();
-        assert_eq!("10.8.0.1, 10.9.0.1".parse(), Ok(RdmaDevices::Addresses(addresses)));
+        assert_eq!("10.8.0.1, 10.9.0.1,".parse(), Ok(RdmaDevices::Addresses(addresses)));
         assert!(matches!("mlx5_0,mlx5_1".parse(), Ok(RdmaDevices::Names(_))));
-        for bad in ["", "10.8.0.1,", "10.8.0", "mlx5_0,10.8.0.1", "mlx5_0:x", "^"] {
+        for bad in [
+            "",
+            ",",
+            "mlx5_0;mlx5_1",
+            "^mlx5_8 # slow",
+            "mlx5_0:1:x",
+            "10.8.0",
+            "mlx5_0,10.8.0.1",
+            "mlx5_0:x",
+            "^",
+        ] {
             assert_eq!(bad.parse::<RdmaDevices>(), Err(ParseDevicesError), "{bad:?}");
         }
     }
@@ -431,6 +446,8 @@ mod tests {
             ("^mlx5_1", NameMatching::AsNccl, "mlx5_2"),
             ("^=mlx5_1", NameMatching::AsNccl, "mlx5_10 mlx5_2"),
             ("mlx5_1:2,mlx5_2:1", NameMatching::Exact, "mlx5_2"),
+            ("=mlx5_1:1:0:0,mlx5_2:2:0:1", NameMatching::AsNccl, "mlx5_1"),
+            ("=mlx5_1::0:0,,mlx5_2:-1,", NameMatching::AsNccl, "mlx5_1 mlx5_2"),
         ] {
             let names = DeviceNames::parse(text, matching).expect("the list is valid");
             let selected: Vec<_> =

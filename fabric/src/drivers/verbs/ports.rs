@@ -13,6 +13,7 @@ use hearth_proto::limits::RDMA_PORTS_AGE_MAX;
 use if_addrs::{IfAddr, Interface};
 use parking_lot::Mutex;
 
+use crate::drivers::nccl;
 use crate::topology::Locality;
 
 /// The entries of a port's GID table that are always searched. Reading all 256 takes milliseconds, so the rest is searched
@@ -189,8 +190,9 @@ fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
 /// `NCCL_IB_PKEY` names, or else the first key with full membership, or else the first key. `port` is the port's folder
 /// in sysfs.
 fn choose_partition_key(port: &Path) -> Option<u16> {
-    if let Ok(text) = std::env::var(PARTITION_VARIABLE)
-        && let Ok(chosen_index) = text.parse()
+    if let Some(text) = nccl::read_setting(PARTITION_VARIABLE)
+        && let Some(number) = nccl::parse_number(&text)
+        && let Ok(chosen_index) = usize::try_from(number)
         && let Some(key) = read_partition_key(port, chosen_index)
     {
         return Some(key);
