@@ -75,6 +75,30 @@ async fn each_gpu_uses_its_own_nic_on_a_gb200() {
 }
 
 #[tokio::test]
+async fn each_gpu_uses_all_planes_of_its_nic() {
+    for plane_count in [2, 4] {
+        let [node_host, engine_host] =
+            [1, 2].map(|number| HostKind::B300.describe(number).with_planes(plane_count));
+        let scenario = Scenario::start_with(node_host, engine_host, &[]).await;
+        let is_connection = |activity| matches!(activity, NicActivity::Connected { .. });
+        let mut all_planes = Vec::new();
+        for gpu in [0, 7] {
+            let planes: Vec<String> = (0..plane_count).map(|plane| format!("mlx5_{gpu}_{plane}")).collect();
+            let mut worker = scenario.worker(gpu, &[]);
+            let deadline = tokio::time::Instant::now() + TIMEOUT;
+            while scenario.nics_of(worker.process_id(), is_write_to_gpu) != planes {
+                worker.load_until(SEED, GpuPath::GpuDirect).await;
+                let used = scenario.nics_of(worker.process_id(), is_write_to_gpu);
+                assert!(tokio::time::Instant::now() < deadline, "{used:?}");
+            }
+            assert_eq!(worker.warnings(), [""; 0]);
+            all_planes.extend(planes);
+        }
+        assert_eq!(scenario.nics_of(scenario.node_process_id(), is_connection), all_planes);
+    }
+}
+
+#[tokio::test]
 async fn an_idle_connection_closes_and_the_next_load_is_direct_again() {
     let scenario = Scenario::start(HostKind::RoceRails).await;
     let mut worker = scenario.worker(3, &[(SHORT_IDLE_VARIABLE, "1")]);

@@ -26,5 +26,5 @@ pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, PeerAuthentication, RdmaConnectError, connect, resolve};
 pub(crate) use device::RegisteredDevice;
 pub use routes::{RdmaRoute, RdmaRoutes};
-pub use source::{DeviceNames, ParseDevicesError, RdmaDevices, split_rdma_addresses};
+pub use source::{DeviceNames, ParseDevicesError, RdmaDevices, limit_rdma_addresses, split_rdma_addresses};
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

@@ -13,11 +13,15 @@ use std::sync::Arc;
 use crate::drivers::verbs::{RailPosition, RdmaPort};
 use crate::topology::{Locality, Proximity};
 
-/// Maximum number of devices of one node that are used.
-pub(super) const RAILS_MAX: usize = 16;
-/// Maximum number of NICs for one GPU, or for a process without a GPU. Two NICs are faster than the bus of a GPU, and than
-/// the copies of a CPU. Each further one would cost every node a queue pair.
-const NICS_IN_USE_MAX: usize = 2;
+/// Maximum number of devices of one node that are used: eight NICs with eight planes each.
+pub(super) const RAILS_MAX: usize = 64;
+/// The number of NICs for a process without a GPU, whose CPU copies less than they carry. A GPU may use as many at any rate.
+const NICS_IN_USE: usize = 2;
+/// The rate of a GPU's bus. A GPU uses further devices, such as the planes of its NIC, until they reach that rate together.
+/// Each one beyond would cost every node a queue pair without any gain.
+const GPU_GBIT_PER_S: u32 = 800;
+/// Maximum number of devices for one GPU.
+const PLANES_MAX: usize = 8;
 /// Maximum number of other NICs that are tried if those fail.
 const SPARE_NICS_MAX: usize = 3;
 /// The least rate that NICs must have for a GPU to load from a node on the same host. CPUs copy about 160 Gbit/s for each
@@ -49,8 +53,10 @@ pub(super) struct LocalNic {
     /// The addresses, the preferred one first.
     pub(super) addresses: Vec<NicAddress>,
     pub(super) locality: Locality,
-    /// `None` if the rate is unknown, or is no reason to leave the NIC out.
+    /// `None` if the rate is unknown.
     pub(super) rate_gbit_per_s: Option<u32>,
+    /// The operator has chosen this very NIC, so it is not left out as slow.
+    pub(super) is_named: bool,
     pub(super) rail: RailPosition,
 }
 
@@ -107,7 +113,7 @@ pub(super) fn plan_routes(
     // Fast NICs outside the node's subnets need a router, which may not exist. If all fast NICs are outside, a slow NIC
     // inside a subnet stays as a spare.
     let fastest_in_subnet = fastest_route_in_subnet(&pairings);
-    retain_fast(&mut pairings, |pairing| pairing.nic.rate_gbit_per_s);
+    retain_fast(&mut pairings, |pairing| pairing.nic.rate_unless_named());
     let has_fast_nic_in_subnet = pairings.iter().any(|pairing| pairing.is_in_subnet);
     let slow_spare = if has_fast_nic_in_subnet { None } else { fastest_in_subnet };
 
@@ -146,12 +152,12 @@ pub(super) fn plan_routes(
 /// `None` if no NIC does.
 fn fastest_route_in_subnet(pairings: &[Pairing<'_>]) -> Option<RdmaRoute> {
     let in_subnet = (0..pairings.len()).filter(|position| pairings[*position].is_in_subnet);
-    let fastest = in_subnet.max_by_key(|position| pairings[*position].nic.rate_gbit_per_s)?;
+    let fastest = in_subnet.max_by_key(|position| pairings[*position].nic.rate_unless_named())?;
     Some(route_of(pairings, fastest, 0))
 }
 
 /// Chooses the NICs to connect from, and returns their positions in `pairings`. These are the NICs that fall to `gpus`
-/// when all `host_gpus` share them. If there are none, up to [`NICS_IN_USE_MAX`] NICs are chosen, beginning at the
+/// when all `host_gpus` share them. If there are none, up to [`NICS_IN_USE`] NICs are chosen, beginning at the
 /// position `spread`. `pairings` must not be empty, and neither is the result.
 fn choose_nics_in_use(
     pairings: &[Pairing<'_>],
@@ -159,8 +165,9 @@ fn choose_nics_in_use(
     host_gpus: &[Locality],
     spread: usize,
 ) -> Vec<usize> {
-    let places: Vec<Locality> = pairings.iter().map(|pairing| pairing.nic.locality).collect();
-    let mut of_gpus: Vec<usize> = gpus.iter().flat_map(|gpu| nics_of_gpu(&places, *gpu, host_gpus)).collect();
+    let candidates: Vec<&LocalNic> = pairings.iter().map(|pairing| pairing.nic).collect();
+    let mut of_gpus: Vec<usize> =
+        gpus.iter().flat_map(|gpu| nics_of_gpu(&candidates, *gpu, host_gpus)).collect();
     of_gpus.sort_unstable();
     of_gpus.dedup();
     if !of_gpus.is_empty() {
@@ -169,7 +176,7 @@ fn choose_nics_in_use(
 
     // The NICs are spaced evenly, because NICs that are far apart on the bus are on different NUMA nodes.
     let nic_count = pairings.len();
-    let wanted_count = NICS_IN_USE_MAX.min(nic_count);
+    let wanted_count = NICS_IN_USE.min(nic_count);
     let first = spread % nic_count;
     (0..wanted_count).map(|turn| (first + turn * nic_count / wanted_count) % nic_count).collect()
 }
@@ -197,7 +204,7 @@ fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Localit
 /// begins and ends at the same NIC, which is on the PCI switch of one of the GPUs.
 ///
 /// A GPU gets no route if its share of these NICs' bandwidth is less than a copy by CPUs reaches. The bandwidth is shared
-/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory replaces a route that fails.
+/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory recandidates a route that fails.
 pub(super) fn plan_loopback_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -210,14 +217,14 @@ pub(super) fn plan_loopback_routes(
             listening.push(LoopbackNic { nic, target });
         }
     }
-    let places: Vec<Locality> = listening.iter().map(|loopback| loopback.nic.locality).collect();
+    let candidates: Vec<&LocalNic> = listening.iter().map(|loopback| loopback.nic).collect();
     // The position of a NIC is listed once for each GPU of the host that uses it.
     let all_uses: Vec<usize> =
-        host_gpus.iter().flat_map(|gpu| nics_on_switch(&places, *gpu, host_gpus)).collect();
+        host_gpus.iter().flat_map(|gpu| nics_on_switch(&candidates, *gpu, host_gpus)).collect();
 
     let mut ordered = Vec::new();
     for gpu in gpus {
-        let positions = nics_on_switch(&places, *gpu, host_gpus);
+        let positions = nics_on_switch(&candidates, *gpu, host_gpus);
         let mut share_gbit_per_s = 0;
         for &position in &positions {
             let user_count = all_uses.iter().filter(|used| **used == position).count();
@@ -242,9 +249,9 @@ pub(super) fn plan_loopback_routes(
 
 /// Returns the positions in `nics` of the NICs that [`nics_of_gpu`] assigns to `gpu`, and that are on the same PCI switch
 /// as that GPU.
-fn nics_on_switch(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
+fn nics_on_switch(nics: &[&LocalNic], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
     let mut positions = nics_of_gpu(nics, gpu, host_gpus);
-    positions.retain(|position| nics[*position].shares_switch_with(gpu));
+    positions.retain(|position| nics[*position].locality.shares_switch_with(gpu));
     positions
 }
 
@@ -348,12 +355,12 @@ fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRo
     RdmaRoute { from: Some(*from), to: target.to_string().into() }
 }
 
-/// Returns the positions in `nics` of up to [`NICS_IN_USE_MAX`] NICs that `gpu` should use. The result is empty if the
+/// Returns the positions in `nics` of the NICs that `gpu` should use. The result is empty if the
 /// GPU is not among `host_gpus`, which are all GPUs of the host.
 ///
 /// A GPU uses the NICs that are nearest to it. GPUs with the same nearest NICs divide them among themselves in the order
 /// of the PCI bus, so that the processes of a host choose different NICs without communication.
-fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
+fn nics_of_gpu(nics: &[&LocalNic], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
     let nearest = NearestNics::to(gpu, nics);
     if nearest.positions.is_empty() {
         return Vec::new();
@@ -365,19 +372,35 @@ fn nics_of_gpu(nics: &[Locality], gpu: Locality, host_gpus: &[Locality]) -> Vec<
     // The NICs are dealt out one by one. If there are more GPUs than NICs, several GPUs get the same share.
     let share_count = rivals.len().min(nearest.positions.len());
     let share = nearest.positions.into_iter().skip(turn % share_count).step_by(share_count);
-    share.take(NICS_IN_USE_MAX).collect()
+
+    let mut in_use = Vec::new();
+    let mut total_gbit_per_s = 0;
+    for position in share.take(PLANES_MAX) {
+        if in_use.len() >= NICS_IN_USE && total_gbit_per_s >= GPU_GBIT_PER_S {
+            break;
+        }
+        in_use.push(position);
+        total_gbit_per_s += nics[position].rate_gbit_per_s.unwrap_or(GPU_GBIT_PER_S);
+    }
+    in_use
 }
 
 impl NearestNics {
     /// Finds all of `nics` that are nearest to `gpu` in the host's topology.
-    fn to(gpu: Locality, nics: &[Locality]) -> Self {
-        let proximity = nics.iter().map(|nic| nic.proximity(gpu)).max();
-        let positions = (0..nics.len()).filter(|position| Some(nics[*position].proximity(gpu)) == proximity);
+    fn to(gpu: Locality, nics: &[&LocalNic]) -> Self {
+        let proximity = nics.iter().map(|nic| nic.locality.proximity(gpu)).max();
+        let positions =
+            (0..nics.len()).filter(|position| Some(nics[*position].locality.proximity(gpu)) == proximity);
         Self { proximity, positions: positions.collect() }
     }
 }
 
 impl LocalNic {
+    /// Returns the rate by which the NIC may be left out as slow.
+    pub(super) fn rate_unless_named(&self) -> Option<u32> {
+        if self.is_named { None } else { self.rate_gbit_per_s }
+    }
+
     fn has_address(&self, ip: IpAddr) -> bool {
         self.addresses.iter().any(|address| address.ip == ip)
     }
@@ -410,6 +433,7 @@ mod tests {
             addresses: vec![NicAddress { ip: ip.parse().expect("an address"), prefix_bits, is_gid: false }],
             locality: Locality::default(),
             rate_gbit_per_s: None,
+            is_named: false,
             rail: RailPosition::default(),
         };
         let nics: Vec<_> = own.iter().map(nic).collect();
@@ -456,6 +480,7 @@ mod tests {
             }],
             locality: Locality::default(),
             rate_gbit_per_s: Some(rate),
+            is_named: false,
             rail: RailPosition::default(),
         });
         let targets = ["172.16.0.2:1", "172.17.0.2:1"].map(|target| target.parse().expect("an address"));

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use hearth_proto::limits::RDMA_ADDRESS_BYTES_MAX;
 use parking_lot::Mutex;
 
 use super::routes::{
@@ -120,14 +121,7 @@ impl RdmaDevices {
     pub fn loopback_routes(&self, addresses: &str, gpus: &[Locality]) -> RdmaRoutes {
         let targets: Vec<SocketAddr> =
             split_rdma_addresses(addresses).filter_map(|address| address.parse().ok()).collect();
-        let mut nics = self.nics();
-        for nic in &mut nics {
-            // A device that the operator has named has no rate in `nics`, so that it is never left out as slow. The
-            // comparison with shared memory needs its real rate.
-            let port = nic.addresses.first().and_then(|address| RdmaPort::with_address(address.ip));
-            nic.rate_gbit_per_s = port.and_then(|port| port.rate_gbit_per_s);
-        }
-        plan_loopback_routes(&nics, &targets, gpus, Locality::of_all_gpus())
+        plan_loopback_routes(&self.nics(), &targets, gpus, Locality::of_all_gpus())
     }
 
     /// Returns the addresses at which a node listens if the operator has given the unspecified address `wildcard`. Each
@@ -142,9 +136,9 @@ impl RdmaDevices {
         }
         let preferred_nics = nics.iter().filter(|nic| is_preferred(&nic.addresses[0], wildcard));
         let fastest_preferred =
-            preferred_nics.max_by_key(|nic| nic.rate_gbit_per_s).map(|nic| nic.addresses[0]);
+            preferred_nics.max_by_key(|nic| nic.rate_unless_named()).map(|nic| nic.addresses[0]);
 
-        retain_fast(&mut nics, |nic| nic.rate_gbit_per_s);
+        retain_fast(&mut nics, LocalNic::rate_unless_named);
         let mut addresses: Vec<NicAddress> = nics.iter().map(|nic| nic.addresses[0]).collect();
         // Some clients may have only the family that the operator has written, so a slow NIC with that family is added if
         // no fast one has it.
@@ -152,7 +146,6 @@ impl RdmaDevices {
             addresses.extend(fastest_preferred);
         }
 
-        addresses.truncate(RAILS_MAX);
         addresses.iter().map(|address| SocketAddr::new(address.ip, wildcard.port())).collect()
     }
 
@@ -243,10 +236,7 @@ impl DeviceNames {
             let is_listed =
                 !self.is_exclusion && self.names.iter().any(|name| name.device == port.device_name);
             let is_fast = fast_ports.iter().any(|fast_port| std::ptr::eq(*fast_port, port));
-            if is_listed {
-                // Without a rate, the NIC is not left out as slow later either.
-                nic.rate_gbit_per_s = None;
-            }
+            nic.is_named = is_listed;
             if is_listed || is_fast {
                 nics.push(nic);
             }
@@ -326,6 +316,16 @@ pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
     split_list(addresses).take(RAILS_MAX)
 }
 
+/// Returns as many of a node's RDMA addresses as it can advertise. They are in the order of the PCI bus, and are left out
+/// evenly, so that every GPU keeps a device.
+pub fn limit_rdma_addresses(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    let spaced = |count: usize| (0..count).map(move |turn| addresses[turn * addresses.len() / count]);
+    let list_bytes = |count| spaced(count).map(|address| address.to_string().len() + 1).sum::<usize>();
+    let count =
+        (1..=addresses.len().min(RAILS_MAX)).rfind(|count| list_bytes(*count) <= RDMA_ADDRESS_BYTES_MAX);
+    spaced(count.unwrap_or(0)).collect()
+}
+
 /// Returns the entries of a comma-separated list, without the empty ones.
 fn split_list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
@@ -372,7 +372,13 @@ fn nic_of(port: &RdmaPort) -> LocalNic {
     for address in &port.ip_addresses {
         addresses.push(NicAddress { ip: address.ip, prefix_bits: address.prefix_bits, is_gid: false });
     }
-    LocalNic { addresses, locality: port.locality, rate_gbit_per_s: port.rate_gbit_per_s, rail: port.rail }
+    LocalNic {
+        addresses,
+        locality: port.locality,
+        rate_gbit_per_s: port.rate_gbit_per_s,
+        is_named: false,
+        rail: port.rail,
+    }
 }
 
 /// Returns the NIC with an address that the operator has chosen, also if sysfs does not show it.
@@ -384,12 +390,12 @@ fn nic_with_address(ip: IpAddr) -> LocalNic {
             addresses: vec![address],
             locality: Locality::default(),
             rate_gbit_per_s: None,
+            is_named: true,
             rail: RailPosition::default(),
         };
     };
 
-    // Without a rate, the NIC is not left out as slow.
-    let mut nic = LocalNic { rate_gbit_per_s: None, ..nic_of(&port) };
+    let mut nic = LocalNic { is_named: true, ..nic_of(&port) };
     // The NIC keeps only the chosen address and its GID. The GID is needed because nodes on InfiniBand advertise their
     // GIDs.
     nic.addresses.retain(|address| address.ip == ip || address.is_gid);
@@ -426,6 +432,24 @@ mod tests {
     fn the_addresses_that_a_node_reports_are_limited() {
         let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
         assert_eq!(split_rdma_addresses(&many.join(",")).count(), RAILS_MAX);
+    }
+
+    #[test]
+    fn each_nic_keeps_planes_if_the_addresses_are_too_long_to_advertise() {
+        let address = |device: u16| {
+            SocketAddr::from((
+                [0xfd00, 0x1111, 0x2222, 0x3333, 0x4444, 0x5555, 0x6666, 0x1000 + device],
+                7403,
+            ))
+        };
+        let all: Vec<SocketAddr> = (0..32).map(address).collect();
+        let kept = limit_rdma_addresses(&all);
+        assert_eq!(kept.len(), 21);
+        for planes in all.chunks(4) {
+            assert!(planes.iter().filter(|plane| kept.contains(plane)).count() >= 2, "{kept:?}");
+        }
+        assert_eq!(limit_rdma_addresses(&all[..21]), all[..21]);
+        assert_eq!(limit_rdma_addresses(&[]), []);
     }
 
     #[test]

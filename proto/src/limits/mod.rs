@@ -100,6 +100,8 @@ pub const DIRECTORY_NODES_DEFAULT: u32 = 5;
 pub const DIRECTORY_NODES: std::ops::RangeInclusive<u32> = 3..=9;
 /// Longest name or address of a node. Every node keeps those of all others in its control state.
 pub const NODE_TEXT_BYTES_MAX: usize = 256;
+/// Longest list of a node's RDMA addresses. It holds 48 IPv4 addresses with the default port, and at least 21 of any kind.
+pub const RDMA_ADDRESS_BYTES_MAX: usize = 4 * NODE_TEXT_BYTES_MAX;
 /// Slow nodes that one lookup may report. The node ignores further ones, which bounds its work for a lookup.
 pub const SLOW_NODES_MAX: usize = 8;
 

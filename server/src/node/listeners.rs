@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::{RdmaClass, RdmaDevices, RdmaListener, TransferMemory};
+use hearth_fabric::{RdmaClass, RdmaDevices, RdmaListener, TransferMemory, limit_rdma_addresses};
 use hearth_proto::limits::{CONNECTIONS_MAX, SEED_TIMEOUT};
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -204,8 +204,18 @@ fn bind_rdma(
         }
     };
 
+    let advertised = limit_rdma_addresses(&addresses);
+    if advertised.len() < addresses.len() {
+        problems.report(format!(
+            "only {} of {} RDMA devices are used, evenly spread over the PCI bus, because a node cannot advertise more \
+             addresses of this length; give the devices IPv4 addresses, or choose among them with --rdma-devices",
+            advertised.len(),
+            addresses.len()
+        ));
+    }
+
     let mut listener = None;
-    for address in addresses {
+    for address in advertised {
         let Err(error) = data_plane.listen_rdma(&mut listener, address) else { continue };
         let cause = match std::error::Error::source(&error) {
             Some(source) => format!("{error} ({source})"),

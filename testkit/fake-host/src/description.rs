@@ -90,6 +90,29 @@ impl HostDescription {
     /// Pinning takes 0.2 s for each GB, the upper end of what users report.
     pub const PINNED_BYTES_PER_SECOND: f64 = 5e9;
 
+    /// Splits each RoCE NIC for a GPU into `count` planes: PCI functions that divide its rate, each in its own subnet. The
+    /// planes of `mlx5_N` are `mlx5_N_0` and so on.
+    pub fn with_planes(mut self, count: u8) -> Self {
+        let others = self.nics.split_off(self.gpus.len());
+        for nic in std::mem::take(&mut self.nics) {
+            let Link::Roce { address, prefix_bits } = nic.link else { panic!("only RoCE has planes") };
+            for plane in 0..count {
+                let address = Ipv4Addr::from_bits(address.to_bits() + (u32::from(plane) << 16));
+                let path =
+                    format!("{}{plane}", nic.pci.path.strip_suffix('0').expect("it is the first function"));
+                self.nics.push(Nic {
+                    name: format!("{}_{plane}", nic.name),
+                    pci: PciDevice { path, ..nic.pci },
+                    link: Link::Roce { address, prefix_bits },
+                    rate_gbit_per_s: nic.rate_gbit_per_s / u64::from(count),
+                    ..nic.clone()
+                });
+            }
+        }
+        self.nics.extend(others);
+        self
+    }
+
     /// Returns the GPU that has the number `ordinal` in the CUDA driver, or `None` if the driver offers fewer GPUs.
     pub fn gpu(&self, ordinal: usize) -> Option<&PciDevice> {
         self.visible_gpus.get(ordinal).map(|position| &self.gpus[*position])

@@ -32,9 +32,6 @@ use super::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
 /// Bytes of a node's uuid and of a boot id.
 const ID_BYTES: usize = 16;
-/// Longest list of a node's RDMA addresses. A node lists up to 16 devices, whose GIDs or IPv6 addresses need up to 48
-/// bytes each.
-const RDMA_ADDRESS_BYTES_MAX: usize = 4 * limits::NODE_TEXT_BYTES_MAX;
 /// Boot ids of replaced processes that are remembered for each node.
 const RETIRED_BOOT_IDS_MAX: usize = 16;
 
@@ -563,8 +560,8 @@ fn check_texts(texts: [&String; 4]) -> Result<(), v1::Outcome> {
 /// Refuses a registration that is malformed, whatever the state.
 fn check_registration_fields(register: &v1::RegisterNode) -> Result<(), v1::Outcome> {
     check_texts([&register.name, &register.control_address, &register.data_address, &register.zone])?;
-    if register.rdma_address.len() > RDMA_ADDRESS_BYTES_MAX {
-        let detail = format!("the RDMA addresses are longer than {RDMA_ADDRESS_BYTES_MAX} bytes");
+    if register.rdma_address.len() > limits::RDMA_ADDRESS_BYTES_MAX {
+        let detail = format!("the RDMA addresses are longer than {} bytes", limits::RDMA_ADDRESS_BYTES_MAX);
         return Err(refused(RefusalReason::Malformed, detail));
     }
     if register.boot_id.len() != ID_BYTES {
