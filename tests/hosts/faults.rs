@@ -50,7 +50,7 @@ async fn a_nic_that_refuses_the_staging_memory_is_replaced() {
     let mut worker = scenario.worker(2, &[]);
     worker.load_until(SEED, GpuPath::GpuDirect).await;
     assert_eq!(scenario.nics_of(worker.process_id(), is_write_to_gpu), ["mlx5_3"]);
-    assert_one_warning(&worker, &["from mlx5_2", "ulimit -l"]);
+    assert_one_warning(&worker, &["from mlx5_2", "max_mr_size"]);
 }
 
 #[tokio::test]
@@ -116,7 +116,7 @@ async fn a_node_keeps_its_other_nics_if_one_refuses_the_arena() {
     let log = scenario.cluster.nodes[0].read_log();
     let lines: Vec<_> = log.lines().filter(|line| line.contains("cannot register")).collect();
     assert!(
-        lines.len() == 1 && lines[0].contains("10.0.0.1:7403") && lines[0].contains("ulimit -l"),
+        lines.len() == 1 && lines[0].contains("10.0.0.1:7403") && lines[0].contains("max_mr_size"),
         "{log}"
     );
 }

@@ -7,14 +7,11 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
+use hearth_huge_pages::{HUGE_PAGE_BYTES, allocate_huge_pages};
 use rustix::fs::{SealFlags, fcntl_add_seals};
 use rustix::param::page_size;
 
 const NAME: &CStr = c"hearth-arena";
-pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
-/// Page size from which pages are not collapsed into huge pages. A transparent huge page then has 512 MiB, which a running
-/// host rarely has in one piece, and a transfer has few segments even without huge pages.
-const LARGE_PAGE_BYTES: usize = 64 << 10;
 
 /// A shared, writable mapping of a memfd, unmapped on drop.
 pub(super) struct Mapping {
@@ -137,36 +134,19 @@ impl Mapping {
         NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))
     }
 
-    /// Allocates the pages of a range of bytes now, as huge pages if the system permits it. The contents do not change,
-    /// and other threads may use the range meanwhile. An error means that a part of the range has small pages, or is
-    /// allocated only on first use.
-    ///
-    /// Huge pages matter because a disk transfer needs one segment for each contiguous piece of physical memory. With
-    /// small pages, a transfer of 1 MiB takes up to twice as long and twice the CPU time. Huge pages are also the fastest
-    /// way to allocate the memory.
+    /// Allocates the pages of a range of bytes now, as [`allocate_huge_pages`] does.
     pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
-        // `MADV_COLLAPSE` builds a huge page only where a small page is present, so one is allocated in each huge page
-        // first. The huge page then comes from the NUMA node of that small page.
-        self.populate(range.clone(), page_size())?;
-        let collapse_result = if self.is_hugetlb || page_size() >= LARGE_PAGE_BYTES {
-            Ok(())
-        } else {
-            self.advise(range.start, range.len(), libc::MADV_COLLAPSE)
-        };
-
-        // The parts that were not collapsed are allocated in single pages.
-        self.populate(range, HUGE_PAGE_BYTES)?;
-        collapse_result
-    }
-
-    /// Makes the kernel allocate memory for the first `prefix_bytes` of each piece of [`HUGE_PAGE_BYTES`] in `range`.
-    fn populate(&self, range: Range<usize>, prefix_bytes: usize) -> io::Result<()> {
-        // One call for each huge page, because other threads cannot change mappings during a call.
-        for offset in range.clone().step_by(HUGE_PAGE_BYTES) {
-            let len_bytes = prefix_bytes.min(range.end - offset);
-            self.advise(offset, len_bytes, libc::MADV_POPULATE_WRITE)?;
+        assert!(range.end <= self.len_bytes, "a part of the arena");
+        if self.is_hugetlb {
+            // One call for each huge page, because other threads cannot change mappings during a call.
+            for offset in range.step_by(HUGE_PAGE_BYTES) {
+                self.advise(offset, page_size(), libc::MADV_POPULATE_WRITE)?;
+            }
+            return Ok(());
         }
-        Ok(())
+        let start = NonNull::new(self.at(range.start)).expect("the mapping has an address");
+        // SAFETY: `allocate_huge_pages` needs a part of a writable mapping, which the assertion has checked.
+        unsafe { allocate_huge_pages(NonNull::slice_from_raw_parts(start, range.len())) }
     }
 
     /// Excludes the mapping from core files and child processes, because it has the blocks of all tenants (INV-TENANT).

@@ -26,8 +26,9 @@ use parking_lot::Mutex;
 
 pub(crate) use block::HostBlock;
 pub use block::Lease;
+use hearth_huge_pages::HUGE_PAGE_BYTES;
 use hearth_proto::limits::SECTOR_BYTES;
-use mapping::{HUGE_PAGE_BYTES, Mapping};
+use mapping::Mapping;
 pub use numa::NumaNode;
 pub(crate) use prefetch::prefetch;
 pub(crate) use slot::Slot;

@@ -132,8 +132,8 @@ async fn the_settings_of_the_guide_give_a_tenant_the_fastest_paths() {
 async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
     let mut without_module = HostKind::RoceRails.describe(1);
     without_module.nics[0].refusals.push(Refusal::ConnectionManager);
-    let mut without_locked_memory = HostKind::RoceRails.describe(1);
-    for nic in &mut without_locked_memory.nics {
+    let mut with_small_tables = HostKind::RoceRails.describe(1);
+    for nic in &mut with_small_tables.nics {
         nic.region_bytes_max = Some(8 << 20);
     }
     for (host, settings, fix) in [
@@ -144,7 +144,7 @@ async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
             "--rdma-devices",
         ),
         (without_module, settings_of_guide(), "modprobe rdma_ucm"),
-        (without_locked_memory, settings_of_guide(), "ulimit -l"),
+        (with_small_tables, settings_of_guide(), "max_mr_size"),
     ] {
         let fabric = FakeFabric::default();
         let node = start_with_settings(&fabric.add_host("node", host), &settings).await;

@@ -20,6 +20,8 @@ use std::io;
 use std::ptr::{NonNull, null_mut};
 
 use rdma_mummy_sys as sys;
+use rustix::process::{Resource, getrlimit};
+use rustix::thread::{CapabilitySet, capabilities};
 
 pub(crate) use events::{CmEvent, CmEventChannel, CmId, CmIdKey};
 pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain, RegionPieces};
@@ -43,10 +45,7 @@ pub enum VerbsError {
     #[error("the kernel's RDMA connection manager (rdma_ucm) is not available")]
     NoKernelSupport(#[source] io::Error),
     /// The device or the kernel refused to register memory.
-    #[error(
-        "the RDMA device cannot register {len} bytes ({source}): raise the limit of locked memory (`ulimit -l \
-         unlimited`; for a container the capability IPC_LOCK), or use less memory than `max_mr_size` in `ibv_devinfo -v`"
-    )]
+    #[error("the RDMA device cannot register {len} bytes ({source}): {}", registration_fix())]
     Registration {
         /// Length of the memory in bytes.
         len: usize,
@@ -86,7 +85,7 @@ impl VerbsError {
             Self::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
             Self::NoKernelSupport(_) => "run `modprobe rdma_ucm`, and give a container /dev/infiniband",
             Self::NoDevice => "install ibverbs-providers, and give a container /dev/infiniband",
-            Self::Registration { .. } => "raise the limit of locked memory",
+            Self::Registration { .. } => registration_fix(),
             Self::OpenToPeers { .. } => "update the driver, or use another NIC",
             Self::Call { .. } => "use the address of the network interface that `rdma link` shows",
         }
@@ -96,6 +95,19 @@ impl VerbsError {
     fn from_errno(call: &'static str) -> Self {
         Self::Call { call, source: io::Error::last_os_error() }
     }
+}
+
+/// Returns the fix for a refused registration. The kernel's limit and the full tables of a NIC give the same error, so the
+/// limit counts as a cause only if it applies to this process.
+fn registration_fix() -> &'static str {
+    let may_exceed_limit =
+        capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
+    if may_exceed_limit || getrlimit(Resource::Memlock).current.is_none() {
+        return "locked memory is not limited, so the NIC's tables are probably full; reserve huge pages, which need fewer \
+                entries, or use less memory, at most `max_mr_size` in `ibv_devinfo -v`";
+    }
+    "raise the limit of locked memory (`ulimit -l unlimited`; for a container the capability IPC_LOCK), or use less memory \
+     than `max_mr_size` in `ibv_devinfo -v`"
 }
 
 /// Whether this host has an RDMA device, usable or not.
