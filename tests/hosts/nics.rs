@@ -10,7 +10,7 @@ use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster};
 use hearth_proto::{AckLevel, NodeId, Tier};
 
 use crate::scenario::{SEED, Scenario, is_sending, is_write_to_gpu, node_on};
-use crate::worker::{BLOCK_BYTES, BLOCKS, SHORT_IDLE_VARIABLE, Worker};
+use crate::worker::{BLOCK_BYTES, BLOCK_BYTES_VARIABLE, BLOCKS, SHORT_IDLE_VARIABLE, Worker};
 
 /// Starts a worker for each GPU of a host, and verifies that each uses its own NIC and that NIC's counterpart at the node.
 async fn assert_each_gpu_uses_its_own_nic(node_kind: HostKind, engine_kind: HostKind) {
@@ -76,18 +76,26 @@ async fn each_gpu_uses_its_own_nic_on_a_gb200() {
 
 #[tokio::test]
 async fn each_gpu_uses_all_planes_of_its_nic() {
+    // A load takes a further connection for each MiB.
+    let block_bytes = 1 << 20;
+    let seed = SEED + 1;
     for plane_count in [2, 4] {
         let [node_host, engine_host] =
             [1, 2].map(|number| HostKind::B300.describe(number).with_planes(plane_count));
         let scenario = Scenario::start_with(node_host, engine_host, &[]).await;
+        scenario
+            .cluster
+            .put_on(0, &chain(seed, BLOCKS), block_bytes, AckLevel::Host)
+            .await
+            .expect("the chain is stored");
         let is_connection = |activity| matches!(activity, NicActivity::Connected { .. });
         let mut all_planes = Vec::new();
         for gpu in [0, 7] {
             let planes: Vec<String> = (0..plane_count).map(|plane| format!("mlx5_{gpu}_{plane}")).collect();
-            let mut worker = scenario.worker(gpu, &[]);
+            let mut worker = scenario.worker(gpu, &[(BLOCK_BYTES_VARIABLE, &block_bytes.to_string())]);
             let deadline = tokio::time::Instant::now() + TIMEOUT;
             while scenario.nics_of(worker.process_id(), is_write_to_gpu) != planes {
-                worker.load_until(SEED, GpuPath::GpuDirect).await;
+                worker.load_until(seed, GpuPath::GpuDirect).await;
                 let used = scenario.nics_of(worker.process_id(), is_write_to_gpu);
                 assert!(tokio::time::Instant::now() < deadline, "{used:?}");
             }

@@ -27,6 +27,8 @@ pub(crate) const BLOCKS: usize = 4;
 
 /// With this variable, a worker closes idle RDMA connections after a second.
 pub(crate) const SHORT_IDLE_VARIABLE: &str = "HEARTH_TEST_SHORT_IDLE";
+/// The size of the blocks that a worker loads, if it is not [`BLOCK_BYTES`].
+pub(crate) const BLOCK_BYTES_VARIABLE: &str = "HEARTH_TEST_BLOCK_BYTES";
 /// The folder with the socket of the node. Without this variable, a worker does not use shared memory.
 pub(crate) const LOCAL_NODE_VARIABLE: &str = "HEARTH_TEST_LOCAL_NODE";
 
@@ -158,7 +160,9 @@ async fn serves_loads() {
     }
     config.memory.attach(&gpu);
     let client = Client::connect(config).await.expect("the node answers");
-    let pages = gpu.allocate(BLOCKS * BLOCK_BYTES).expect("the GPU has free memory");
+    let block_bytes =
+        std::env::var(BLOCK_BYTES_VARIABLE).map_or(BLOCK_BYTES, |text| text.parse().expect("a number"));
+    let pages = gpu.allocate(BLOCKS * block_bytes).expect("the GPU has free memory");
     for line in std::io::stdin().lines() {
         let line = line.expect("the input is text");
         let report = if line == PROBE_COMMAND {
@@ -185,9 +189,10 @@ async fn probe(client: &Client, gpu: &Gpu, pages: &DeviceMemory) -> Result<&'sta
 }
 
 async fn load(client: &Client, gpu: &Gpu, pages: &DeviceMemory, seed: u64) -> LoadReport {
+    let block_bytes = pages.len() / BLOCKS;
     let mut bytes = vec![0; pages.len()];
     pages.write(&bytes).expect("the GPU copies");
-    let run = PageRun { allocation: 0, column: 0, offset: 0, stride: BLOCK_BYTES, len: BLOCK_BYTES };
+    let run = PageRun { allocation: 0, column: 0, offset: 0, stride: block_bytes, len: block_bytes };
     let cache = PagedCache::new(vec![pages.clone()], vec![run], 1, None).expect("the run is valid");
     let targets: Vec<_> = (0..BLOCKS as u32)
         .map(|page| {
@@ -213,10 +218,10 @@ async fn load(client: &Client, gpu: &Gpu, pages: &DeviceMemory, seed: u64) -> Lo
     drop(targets);
 
     pages.read(&mut bytes).expect("the GPU copies");
-    let stored = blocks(&chain, BLOCK_BYTES);
+    let stored = blocks(&chain, block_bytes);
     for index in &hits {
         assert!(
-            bytes[index * BLOCK_BYTES..][..BLOCK_BYTES] == stored[*index].payload[..],
+            bytes[index * block_bytes..][..block_bytes] == stored[*index].payload[..],
             "INV-BYTES: block {index}"
         );
     }
