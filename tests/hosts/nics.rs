@@ -79,9 +79,8 @@ async fn each_gpu_uses_all_planes_of_its_nic() {
     // A load takes a further connection for each MiB.
     let block_bytes = 1 << 20;
     let seed = SEED + 1;
-    for plane_count in [2, 4] {
-        let [node_host, engine_host] =
-            [1, 2].map(|number| HostKind::B300.describe(number).with_planes(plane_count));
+    for (kind, plane_count) in [(HostKind::B300, 4), (HostKind::RoceOneSubnet, 2)] {
+        let [node_host, engine_host] = [1, 2].map(|number| kind.describe(number).with_planes(plane_count));
         let scenario = Scenario::start_with(node_host, engine_host, &[]).await;
         scenario
             .cluster

@@ -204,7 +204,7 @@ fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Localit
 /// begins and ends at the same NIC, which is on the PCI switch of one of the GPUs.
 ///
 /// A GPU gets no route if its share of these NICs' bandwidth is less than a copy by CPUs reaches. The bandwidth is shared
-/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory recandidates a route that fails.
+/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory replaces a route that fails.
 pub(super) fn plan_loopback_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -369,13 +369,15 @@ fn nics_of_gpu(nics: &[&LocalNic], gpu: Locality, host_gpus: &[Locality]) -> Vec
         host_gpus.iter().copied().filter(|other| NearestNics::to(*other, nics) == nearest).collect();
     let Some(turn) = rivals.iter().position(|rival| *rival == gpu) else { return Vec::new() };
 
-    // The NICs are dealt out one by one. If there are more GPUs than NICs, several GPUs get the same share.
+    // A share has adjacent devices, so that the planes of a NIC stay together. If there are more GPUs than NICs, several GPUs
+    // get the same share.
     let share_count = rivals.len().min(nearest.positions.len());
-    let share = nearest.positions.into_iter().skip(turn % share_count).step_by(share_count);
+    let start_of = |share: usize| share * nearest.positions.len() / share_count;
+    let share = &nearest.positions[start_of(turn % share_count)..start_of(turn % share_count + 1)];
 
     let mut in_use = Vec::new();
     let mut total_gbit_per_s = 0;
-    for position in share.take(PLANES_MAX) {
+    for &position in share.iter().take(PLANES_MAX) {
         if in_use.len() >= NICS_IN_USE && total_gbit_per_s >= GPU_GBIT_PER_S {
             break;
         }

@@ -208,7 +208,7 @@ fn bind_rdma(
     if advertised.len() < addresses.len() {
         problems.report(format!(
             "only {} of {} RDMA devices are used, evenly spread over the PCI bus, because a node cannot advertise more \
-             addresses of this length; give the devices IPv4 addresses, or choose among them with --rdma-devices",
+             addresses of this length; choose among them with --rdma-devices or --rdma-listen",
             advertised.len(),
             addresses.len()
         ));

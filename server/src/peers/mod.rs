@@ -7,13 +7,13 @@
 mod probe;
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{
-    Connection, ConnectionLease, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute, SharedPool,
-    TransferMemory, TransferSpec, Transport, TransportKind,
+    ConnectError, Connection, ConnectionLease, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute,
+    SharedPool, TransferMemory, TransferSpec, Transport, TransportKind,
 };
 use hearth_proto::limits::{PEER_CALL_TIMEOUT, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{NodeId, v1};
@@ -240,6 +240,13 @@ impl BlockPeer {
             Ok(connection) if connection.peer().node_id == self.node => {
                 self.rails.lock().open.push(Rail { route: route.clone(), connection });
                 true
+            }
+            Err(ConnectError::NoRdma(error)) => {
+                // The cause is on this host, and would repeat for every peer.
+                static WARNING: Once = Once::new();
+                WARNING
+                    .call_once(|| tracing::warn!("copies to other nodes do not use RDMA {route}: {error}"));
+                false
             }
             other => {
                 tracing::debug!(node = %self.node, %route, error = ?other.err(), "copies do not use this RDMA route");

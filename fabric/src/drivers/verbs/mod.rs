@@ -100,11 +100,14 @@ impl VerbsError {
 /// Returns the fix for a refused registration. The kernel's limit and the full tables of a NIC give the same error, so the
 /// limit counts as a cause only if it applies to this process.
 fn registration_fix() -> &'static str {
-    let may_exceed_limit =
-        capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK));
-    if may_exceed_limit || getrlimit(Resource::Memlock).current.is_none() {
-        return "locked memory is not limited, so the NIC's tables are probably full; reserve huge pages, which need fewer \
+    if getrlimit(Resource::Memlock).current.is_none() {
+        return "locked memory is not limited, so the NIC's tables are probably full; permit huge pages, which need fewer \
                 entries, or use less memory, at most `max_mr_size` in `ibv_devinfo -v`";
+    }
+    // The capability has no effect in a user namespace.
+    if capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK)) {
+        return "the NIC's tables are probably full; permit huge pages, which need fewer entries, or use less memory, at most \
+                `max_mr_size` in `ibv_devinfo -v`; in a rootless container, raise `ulimit -l`";
     }
     "raise the limit of locked memory (`ulimit -l unlimited`; for a container the capability IPC_LOCK), or use less memory \
      than `max_mr_size` in `ibv_devinfo -v`"
