@@ -1,4 +1,4 @@
-//! Faults and attacks on real processes. `cargo test` runs short histories, and `make test-faults` the long ones.
+//! Faults and attacks on real processes. They need the whole machine, so only `make test-faults` runs them.
 
 mod gray;
 mod hostile_clients;

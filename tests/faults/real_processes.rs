@@ -131,6 +131,7 @@ async fn all_checks_at_once_find_no_violation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "twelve nodes with the default timeouts need the whole machine, which `make test-faults` gives them"]
 async fn simultaneous_first_starts_form_one_cluster() {
     let _machine = MACHINE_LOCK.lock().await;
     for seed in [seed(), seed() ^ 1] {

@@ -282,12 +282,13 @@ async fn the_hints_of_a_tenant_reach_its_own_blocks_and_no_others() {
     };
     let mut seed = 0;
     let mut flood_until_evicted = async |evicted| {
-        wait_until("the prompt is evicted", async || {
+        while held(evicted).await > 0 {
             seed += 1;
+            assert!(seed <= 256, "prompt {evicted} has outlasted twice the node's capacity");
             put_all(&alice, &chain(seed, 2), SEGMENT_BYTES, AckLevel::Durable).await.expect("stored");
-            held(evicted).await == 0
-        })
-        .await;
+            // The directory learns of evictions a moment later.
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
     };
     flood_until_evicted(DEMOTED).await;
     assert!(held(CONTROL).await > 0, "the older prompt outlasts the demoted one");
