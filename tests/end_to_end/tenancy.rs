@@ -43,13 +43,13 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
     let ttl = Duration::from_secs(10);
     let owner = cluster.client(0).await.expect("node 0 answers");
     let grant = claim_granted(&owner, &missing, b"dead", ttl).await;
-    // The owner renews its claim and reports each renewal until it is aborted.
+    // The owner renews its claim and reports renewals until it is aborted.
     let (renewed, mut renewals) = tokio::sync::mpsc::channel(1);
     let claimant = tokio::spawn(async move {
         while let Ok(Some(_)) = owner.claims().renew(&grant, ttl, Some(TIMEOUT)).await {
-            if renewed.send(()).await.is_err() {
-                return;
-            }
+            // Waiting for the receiver would let the claim expire while the waiters connect.
+            let _is_full = renewed.try_send(());
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
     let mut waiters = tokio::task::JoinSet::new();
