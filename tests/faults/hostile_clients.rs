@@ -27,7 +27,10 @@ async fn no_call_of_any_role_stops_a_node() {
     for row in page.lines().filter(|line| line.starts_with("| `")) {
         let floods = result.floods.iter().filter(|flood| row.starts_with(&format!("| `{}` ", flood.call)));
         let reached = floods.filter(|flood| flood.reached > 0);
-        assert_eq!(reached.count(), row.matches("yes").count(), "the attack must reach the handler: {row}");
+        // The roles of two namespaces attack, and share the column before `none`.
+        let column_of_namespaces = row.rsplit('|').nth(2).expect("a row has columns");
+        let allowed_count = row.matches("yes").count() + column_of_namespaces.matches("yes").count();
+        assert_eq!(reached.count(), allowed_count, "the attack must reach the handler: {row}");
     }
 
     for flood in &result.floods {

@@ -33,9 +33,19 @@ use super::tenants::{ModestTenant, create_namespaces};
 
 /// The table of permissions. The page is generated from the table in `hearth-server`, which is slow to compile.
 const PERMISSIONS: &str = include_str!("../../../../docs/reference/permissions.md");
-/// The roles in the order of the table's columns.
-const ROLES: [&str; 7] =
-    ["node", "operator", "router", "reader", "namespace/default", "namespace/greedy", NO_ROLE];
+/// The roles that attack.
+const ROLES: [&str; 8] = [
+    "node",
+    "operator",
+    "router",
+    "router/greedy",
+    "reader",
+    "namespace/default",
+    "namespace/greedy",
+    NO_ROLE,
+];
+/// The column of each of the [`ROLES`] in the table of permissions. All namespaces share one.
+const ROLE_COLUMNS: [usize; ROLES.len()] = [0, 1, 2, 3, 4, 5, 5, 6];
 /// Stands for a caller without a certificate.
 const NO_ROLE: &str = "none";
 /// Connections of each role to each port, and thus its concurrent requests.
@@ -169,8 +179,9 @@ async fn attack_calls(
             requests.extend(extremes(&events));
         }
 
-        for (attacker, cell) in attackers.iter_mut().zip(cells.split('|')) {
-            let is_allowed = cell.trim() == "yes";
+        let cells: Vec<&str> = cells.split('|').collect();
+        for (attacker, column) in attackers.iter_mut().zip(ROLE_COLUMNS) {
+            let is_allowed = cells[column].trim() == "yes";
             // The node refuses a role without reading the request, so a few requests are enough.
             let count = if is_allowed { flood_requests.max(requests.len()) } else { CONNECTIONS };
             let started_at = Instant::now();
