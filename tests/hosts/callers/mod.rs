@@ -166,9 +166,10 @@ async fn a_nic_whose_link_comes_up_after_the_start_is_a_finding() {
     assert_eq!(unused_rdma(&node).await, None);
 
     host.set_link("mlx5_3", true);
+    // Each request for the status opens a connection with TLS, and the node reads its ports again only after this time.
+    tokio::time::sleep(hearth_proto::limits::RDMA_PORTS_AGE_MAX).await;
     let is_reported = async || unused_rdma(&node).await.is_some();
-    let timeout = hearth_proto::limits::RDMA_PORTS_AGE_MAX + TIMEOUT;
-    hearth_harness::TestCluster::wait_until("the node reports the NIC", timeout, is_reported)
+    hearth_harness::TestCluster::wait_until("the node reports the NIC", TIMEOUT, is_reported)
         .await
         .expect("a finding");
     let facts = unused_rdma(&node).await.expect("the finding stays");
