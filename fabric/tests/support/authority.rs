@@ -18,13 +18,16 @@ pub fn read_tls(folder: &TempDir) -> Tls {
 pub fn certificate_folders<const N: usize>(uris: [&str; N]) -> [TempDir; N] {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority =
-        CertifiedIssuer::self_signed(params, KeyPair::generate().expect("a key")).expect("an authority");
+    let authority = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+    )
+    .expect("an authority");
 
     uris.map(|uri| {
         let mut params = CertificateParams::new([NODE_DNS_NAME.to_owned()]).expect("a DNS name");
         params.subject_alt_names.push(SanType::URI(uri.try_into().expect("ascii")));
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let own = params.signed_by(&key, &authority).expect("a certificate");
         let folder = TempDir::new().expect("there is a temporary folder");
         for (name, pem) in

@@ -24,7 +24,8 @@ impl CertificateAuthority {
     pub fn new() -> anyhow::Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+        let issuer =
+            CertifiedIssuer::self_signed(params, KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)?;
         Ok(Self(issuer))
     }
 
@@ -87,7 +88,7 @@ impl CertificateAuthority {
     /// Signs a certificate for a new key. Returns a temporary folder with the certificate, the key and the authority's
     /// certificate, under the names that `--tls-dir` expects.
     fn sign(&self, params: CertificateParams) -> anyhow::Result<TempDir> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = params.signed_by(&key, &self.0)?;
 
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;

@@ -98,6 +98,8 @@ async fn the_guide_issues_renews_and_replaces_certificates_while_a_node_runs() {
     folder.run_ok(&guide_scripts("Create certificates")[0]);
     let node = start_alone(&folder.join("data"), &folder.join("node")).await;
     use_each_role(&folder, &node).await;
+    // The curve with the fastest handshakes.
+    folder.run_ok("for file in ca.crt node/tls.crt; do openssl x509 -in $file -text | grep P-256; done");
     // Another TLS library accepts the certificates too.
     folder.run_ok(&format!(
         "printf 'GET /workers HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet -connect 127.0.0.1:{} -CAfile ca.crt -x509_strict \

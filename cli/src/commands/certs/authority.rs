@@ -5,7 +5,7 @@ use std::path::Path;
 use hearth_tls::{CertificateRole, NODE_DNS_NAME};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType, SerialNumber,
+    KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
 };
 use time::{Duration, OffsetDateTime};
 use uuid::Uuid;
@@ -46,7 +46,7 @@ impl Authority {
             }
         }
 
-        let key = KeyPair::generate()?;
+        let key = new_key()?;
         let mut params = new_params(&format!("{NAME_PREFIX}{}", Uuid::new_v4().simple()), days);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -134,4 +134,10 @@ fn distinguished_name(common_name: &str) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common_name);
     name
+}
+
+/// Generates a key on the curve P-256. With P-384, which is the default of `rcgen`, a handshake takes several times as long,
+/// and an engine's first load from each node waits for one.
+pub(super) fn new_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }

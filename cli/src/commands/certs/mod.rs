@@ -10,11 +10,10 @@ mod files;
 use std::path::{Path, PathBuf};
 
 use hearth_tls::CertificateRole;
-use rcgen::KeyPair;
 use serde_json::json;
 use time::OffsetDateTime;
 
-use self::authority::{Authority, SignedCertificate, common_name};
+use self::authority::{Authority, SignedCertificate, common_name, new_key};
 use self::error::CertsError;
 use self::files::{AUTHORITY_FILE, CERTIFICATE_FILE, CertificateFile, KEY_FILE};
 use crate::args::{CertificateArgs, CertsCommand, OutputFormat};
@@ -50,7 +49,7 @@ fn issue(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
         return Err(CertsError::FolderInUse(folder));
     }
 
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let owner = folder.file_name().unwrap_or_default().to_string_lossy();
     let certificate = authority.sign(&key, &owner, &args.role, args.days)?;
     files::write_folder(&folder, |new_folder| {
