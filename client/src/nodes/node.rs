@@ -282,7 +282,22 @@ impl DataPeer {
 
     /// Connects to a node that has no open connection, by `deadline` and within the connect timeout. A failure pauses the
     /// node, unless the time was too short for an answer or another call has connected meanwhile.
+    ///
+    /// The attempt continues if the call is cancelled. An engine cancels a load that has made no progress, so it would
+    /// otherwise never reach a node whose handshake takes longer than that.
     async fn first_connection(
+        self: &Arc<Self>,
+        config: &ClientConfig,
+        spec: TransferSpec,
+        deadline: Instant,
+    ) -> Result<ConnectionLease, NodeFailure> {
+        let (peer, config) = (Arc::clone(self), config.clone());
+        let attempt = tokio::spawn(async move { peer.connect_in_time(&config, spec, deadline).await });
+        attempt.await.unwrap_or_else(|_| Err(self.health.failure(FailureCause::closed())))
+    }
+
+    /// Runs the attempt of [`Self::first_connection`].
+    async fn connect_in_time(
         &self,
         config: &ClientConfig,
         spec: TransferSpec,

@@ -119,6 +119,19 @@ async fn get(
 }
 
 #[tokio::test]
+async fn the_connection_of_a_cancelled_get_serves_the_next_one() {
+    let setup = ProxiedClient::start(TEST_TIMEOUT).await;
+    setup.proxy.set_byte_delay(Duration::from_millis(1));
+    tokio::select! {
+        _ = setup.get(TEST_TIMEOUT) => panic!("the handshake has not ended"),
+        () = setup.proxy.wait_for_counts(|counts| counts.made == 1) => {}
+    }
+    setup.proxy.set_byte_delay(Duration::ZERO);
+    assert_eq!(setup.get(TEST_TIMEOUT).await, Ok(()));
+    assert_eq!(setup.proxy.counts().made, 1);
+}
+
+#[tokio::test]
 async fn a_broken_connection_fails_only_its_own_calls() {
     let setup = ProxiedClient::start(TEST_TIMEOUT).await;
     let calls = setup.open_connections(3).await;
