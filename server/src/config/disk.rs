@@ -37,12 +37,12 @@ impl DiskConfig {
     }
 
     /// Returns the configuration of the NVMe tier in `dir`. Without configured slabs, the tier is one file of
-    /// `capacity_bytes`.
+    /// `capacity_bytes`. A file that its file system cannot hold is divided into several.
     pub(crate) fn to_nvme_config(&self, dir: PathBuf, capacity_bytes: u64) -> NvmeConfig {
         let single_file = NvmeConfig::one_file(dir, capacity_bytes);
         let slabs = if self.slabs.is_empty() { single_file.slabs } else { self.slabs.clone() };
         NvmeConfig {
-            slabs,
+            slabs: slabs.iter().flat_map(|slab| slab.split_to_fit(&single_file.dir)).collect(),
             driver: self.driver,
             compression: self.compression,
             reuse_failed_extents: self.reuse_failed_extents,

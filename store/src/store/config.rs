@@ -13,7 +13,7 @@ use crate::nvme::format::codec::Compression;
 /// Largest extent. A tier loses a whole extent after an I/O error.
 const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of slabs of one store.
-const SLABS_MAX: usize = 64;
+pub(super) const SLABS_MAX: usize = 64;
 
 /// Configuration of one store.
 #[derive(Clone, Debug)]

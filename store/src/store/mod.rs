@@ -2,6 +2,7 @@
 
 mod config;
 mod erase;
+mod file_limit;
 mod get;
 mod pool;
 mod put;

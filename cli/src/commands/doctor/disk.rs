@@ -95,7 +95,7 @@ impl DiskFacts {
         if slabs.is_empty() {
             slabs = NvmeConfig::one_file(config.data_dir.join("blocks"), config.nvme_capacity_bytes).slabs;
         }
-        for slab in slabs {
+        for slab in slabs.iter().flat_map(|slab| slab.split_to_fit(&config.data_dir.join("blocks"))) {
             let folder = if slab.path.starts_with(&config.data_dir) {
                 existing_folder(&slab.path)
             } else {
