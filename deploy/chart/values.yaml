@@ -20,6 +20,14 @@ storage:
   hugepages: false
   # Disk space for blocks on each host. 0 disables the disk tier.
   nvmeCapacity: 500Gi
+  # The drives of each host, if it has several. They replace nvmeCapacity, and hostPath then holds only the index. A pod does not
+  # start if a path is missing. Each is the mount point of a file system, or with `raw: true` a block device without other data:
+  #   - {path: /mnt/nvme1, capacity: 3500Gi}
+  #   - {path: /dev/hearth/nvme2, capacity: 3500Gi, raw: true}
+  drives: []
+  # The group that may read and write the raw drives; `disk` is 6 on most hosts. Kubernetes lets only a privileged container
+  # open a device of its host, so the node can then open every device of this group. Required with raw drives.
+  rawDriveGroup: 0
   # Processors of the largest host. The memory limit includes the threads of a node for them.
   cpus: 192
   # Bytes per day that each node may write to its disk, such as 1400Gi; `hearth size` proposes a value. Default: no limit.
@@ -39,7 +47,7 @@ storage:
   hostPath: /mnt/nvme
   # Folder of the host for the socket through which engines read blocks in shared memory. Default: /run/hearth-NAMESPACE.
   socketHostPath: ""
-  # Kubernetes creates both folders for root. An init container, with the capability CHOWN and no other, assigns them to
+  # Kubernetes creates both folders, and those on the drives, for root. An init container, with the capability CHOWN and no other, assigns them to
   # the user 65532. Set false if your hosts create them for that user; no container runs as root then.
   chownHostPaths: true
   # A node refuses a folder with data of another cluster, such as an earlier installation, and logs the id of that
@@ -58,7 +66,7 @@ storage:
   # Uses the network of the host: needed for RDMA, and faster than an overlay network. Ports 7400 to 7402 and 7404 must be free.
   hostNetwork: false
   # The resource under which your device plugin offers the RDMA devices of a host (see values-rdma.yaml). With it, the node
-  # also gets the capability IPC_LOCK, and may lock its memory.
+  # also gets the capability IPC_LOCK, and the DaemonSet leaves a host while NVIDIA's network operator replaces its driver.
   rdmaResource: ""
   # The default profile of containerd and CRI-O forbids io_uring. The node then uses threads, which take more CPU time.
   seccompProfile: {type: RuntimeDefault}

@@ -100,6 +100,7 @@ data:
         fi
         log "deleting the data of cluster $owner"
         rm -rf "$HEARTH_DATA_DIR" "$VOLUME/drained"
+        [ ! -d /drives ] || find /drives -type f -name 'blocks.slab*' -delete
       fi
       echo "$cluster" >"$VOLUME/cluster"
     }

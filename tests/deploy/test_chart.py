@@ -60,6 +60,9 @@ FEWEST_OPTIONS = {
 }
 VOLUME_CLAIMS = {"storage": {"volumeClaim": {"enabled": True, "storageClassName": "nvme"}}, "serviceMonitor": {"enabled": True}}
 
+DRIVES = [{"path": "/mnt/nvme1/", "capacity": "1Ti"}, {"path": "/dev/nvme2n1", "capacity": "3840G", "raw": True}]
+WITH_DRIVES = {"storage": {"drives": DRIVES, "rawDriveGroup": 6}}
+
 RDMA = yaml.safe_load((CHART / "values-rdma.yaml").read_text())
 
 Manifests = dict[tuple[str, str], dict]
@@ -101,7 +104,9 @@ def storage_resources(**storage: object) -> dict:
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
 @pytest.mark.parametrize(
-    "values", [{}, ALL_OPTIONS, FEWEST_OPTIONS, VOLUME_CLAIMS, RDMA], ids=["default", "all", "fewest", "claims", "rdma"]
+    "values",
+    [{}, ALL_OPTIONS, FEWEST_OPTIONS, VOLUME_CLAIMS, RDMA, WITH_DRIVES],
+    ids=["default", "all", "fewest", "claims", "rdma", "drives"],
 )
 def test_objects_match_their_schemas(values: dict, version: str) -> None:
     for (kind, _), item in render(values, "--kube-version", version).items():
@@ -162,6 +167,48 @@ def test_the_values_for_rdma_give_only_storage_nodes_the_devices_and_one_capabil
     assert storage["securityContext"]["capabilities"] == {"drop": ["ALL"], "add": ["IPC_LOCK"]}
     assert tomllib.loads(manifests["ConfigMap", "hearth"]["data"]["hearthd.toml"]) == {"rdma_unencrypted": True}
     assert voter == pod_templates(render({}))[0]["spec"]["containers"][0]
+
+
+@pytest.mark.parametrize("affinity", [{}, {"affinity": None}])
+def test_a_node_with_rdma_leaves_its_host_while_the_network_operator_replaces_the_driver(affinity: dict) -> None:
+    pod = pod_templates(render(RDMA | {"storage": RDMA["storage"] | affinity}))[1]["spec"]
+    [term] = pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]["nodeSelectorTerms"]
+    *own, added = term["matchExpressions"]
+    assert added == {"key": "network.nvidia.com/operator.mofed.wait", "operator": "NotIn", "values": ["true"]}
+    assert [expression["key"] for expression in own] == ([] if affinity else ["hearth/storage"])
+
+
+def test_each_drive_is_a_slab_of_the_node(hearthd: Path, tmp_path: Path) -> None:
+    pod = pod_templates(render(WITH_DRIVES))[1]["spec"]
+    [node] = pod["containers"]
+    host_paths = {volume["name"]: volume.get("hostPath") for volume in pod["volumes"]}
+    mounts = {mount["mountPath"]: host_paths[mount["name"]] for mount in node["volumeMounts"]}
+    assert mounts["/drives/mnt/nvme1"] == {"path": "/mnt/nvme1", "type": "Directory"}
+    assert mounts["/drives/dev/nvme2n1"] == {"path": "/dev/nvme2n1", "type": "BlockDevice"}
+    assert pod["initContainers"][0]["command"][-1] == "/drives/mnt/nvme1"
+    assert node["securityContext"]["privileged"] and pod["securityContext"]["supplementalGroups"] == [6]
+    assert node["resources"] == storage_resources(nvmeCapacity="4710686Mi")
+
+    variables = {item["name"]: item["value"] for item in node["env"] if item["name"].startswith("HEARTH_NVME")}
+    printed = subprocess.check_output([hearthd, "--data-dir", tmp_path, "--print-config"], env=variables, text=True)
+    assert "/drives/mnt/nvme1/blocks.slab:1Ti" in printed and "/drives/dev/nvme2n1:3840G" in printed
+
+    with_files = pod_templates(render({"storage": {"drives": DRIVES[:1]}}))[1]["spec"]
+    assert with_files["containers"][0]["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+
+
+@pytest.mark.parametrize(
+    ("storage", "message"),
+    [
+        ({"drives": DRIVES}, "storage.rawDriveGroup"),
+        ({"drives": [DRIVES[0], DRIVES[0] | {"path": "/mnt/nvme1"}]}, "twice"),
+        ({"drives": [DRIVES[1] | {"raw": False}]}, "raw: true"),
+        ({"drives": DRIVES[:1], "volumeClaim": {"enabled": True}}, "remove one of them"),
+    ],
+)
+def test_drives_that_cannot_work_are_refused(storage: dict, message: str) -> None:
+    with pytest.raises(Refused, match=message):
+        render({"storage": storage})
 
 
 def test_the_memory_limit_grows_with_the_page_tables_and_the_processors() -> None:

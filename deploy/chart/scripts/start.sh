@@ -32,6 +32,7 @@ check_owner() {
     fi
     log "deleting the data of cluster $owner"
     rm -rf "$HEARTH_DATA_DIR" "$VOLUME/drained"
+    [ ! -d /drives ] || find /drives -type f -name 'blocks.slab*' -delete
   fi
   echo "$cluster" >"$VOLUME/cluster"
 }

@@ -23,7 +23,7 @@ The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (
     - name: chown
       image: {{ include "hearth.image" $root | quote }}
       imagePullPolicy: {{ $values.image.pullPolicy }}
-      command: [chown, "65532:65532", /var/lib/hearth, /run/hearth]
+      command: [chown, "65532:65532", /var/lib/hearth, /run/hearth{{ range .pod.drives }}{{ if not .raw }}, /drives{{ clean .path }}{{ end }}{{ end }}]
       securityContext:
         runAsNonRoot: false
         runAsUser: 0
@@ -34,6 +34,11 @@ The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (
       volumeMounts:
         - {name: data, mountPath: /var/lib/hearth, subPath: {{ $folder }}}
         - {name: socket, mountPath: /run/hearth}
+        {{- range $index, $drive := .pod.drives }}
+        {{- if not .raw }}
+        - {name: drive-{{ $index }}, mountPath: /drives{{ clean .path }}, subPath: {{ $folder }}}
+        {{- end }}
+        {{- end }}
     {{- end }}
     {{- if $values.zone.label }}
     - name: zone
@@ -85,7 +90,12 @@ The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (
       {{- end }}
       # `kubectl describe pod` then shows why a node did not start.
       terminationMessagePolicy: FallbackToLogsOnError
-      {{- if .pod.rdmaResource }}
+      {{- if include "hearth.hasRawDrive" .pod.drives }}
+      # No other container may open a device of the host.
+      securityContext:
+        privileged: true
+        readOnlyRootFilesystem: true
+      {{- else if .pod.rdmaResource }}
       # RDMA locks the memory for blocks. A user other than root gains the capability only from the file of the program.
       securityContext:
         allowPrivilegeEscalation: true
@@ -100,6 +110,9 @@ The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (
         {{- if .hasHostPaths }}
         - {name: data, mountPath: /var/lib/hearth, subPath: {{ $folder }}}
         - {name: socket, mountPath: /run/hearth}
+        {{- range $index, $drive := .pod.drives }}
+        - {name: drive-{{ $index }}, mountPath: /drives{{ clean .path }}{{ if not .raw }}, subPath: {{ $folder }}{{ end }}}
+        {{- end }}
         {{- else }}
         - {name: data, mountPath: /var/lib/hearth}
         {{- end }}
@@ -112,6 +125,9 @@ The pod of a voter, a storage node or a cold node. Takes `root`, `role`, `key` (
     {{- if .hasHostPaths }}
     - {name: data, hostPath: {path: {{ quote .pod.hostPath }}, type: Directory}}
     - {name: socket, hostPath: {path: {{ include "hearth.socketHostPath" $root | quote }}, type: DirectoryOrCreate}}
+    {{- range $index, $drive := .pod.drives }}
+    - {name: drive-{{ $index }}, hostPath: {path: {{ clean .path }}, type: {{ if .raw }}BlockDevice{{ else }}Directory{{ end }}}}
+    {{- end }}
     {{- else if eq .role "cold" }}
     - {name: data, persistentVolumeClaim: {claimName: {{ quote .pod.claimName }}}}
     {{- end }}
@@ -165,6 +181,9 @@ spec:
     runAsGroup: 65532
     fsGroup: 65532
     fsGroupChangePolicy: OnRootMismatch
+    {{- if include "hearth.hasRawDrive" .pod.drives }}
+    supplementalGroups: [{{ int .pod.rawDriveGroup }}]
+    {{- end }}
     seccompProfile: {{ .pod.seccompProfile | default (dict "type" "RuntimeDefault") | toJson }}
   {{- with $values.image.pullSecrets }}
   imagePullSecrets:
@@ -216,7 +235,11 @@ spec:
 - {name: HEARTH_CONFIG, value: /etc/hearth/config/hearthd.toml}
 - {name: HEARTH_DATA_DIR, value: /var/lib/hearth/node}
 - {name: HEARTH_HOST_CAPACITY, value: {{ quote .hostCapacity }}}
+{{- if .pod.drives }}
+- {name: HEARTH_NVME_SLAB, value: {{ include "hearth.slabs" .pod.drives | quote }}}
+{{- else }}
 - {name: HEARTH_NVME_CAPACITY, value: {{ quote .nvmeCapacity }}}
+{{- end }}
 - {name: HEARTH_ROUTER_MEMORY, value: {{ quote $values.routerMemory }}}
 {{- if eq $values.tls.source "none" }}
 - {name: HEARTH_INSECURE, value: "true"}

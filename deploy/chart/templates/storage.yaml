@@ -1,4 +1,15 @@
-{{- $storage := .Values.storage }}
+{{- $storage := deepCopy .Values.storage }}
+{{- /* The network operator sets this label while it replaces the driver, which it cannot unload while a node has it open. */}}
+{{- if $storage.rdmaResource }}
+  {{- $affinity := $storage.affinity | default dict }}
+  {{- $terms := dig "nodeAffinity" "requiredDuringSchedulingIgnoredDuringExecution" "nodeSelectorTerms" (list dict) $affinity }}
+  {{- $hasDriver := dict "key" "network.nvidia.com/operator.mofed.wait" "operator" "NotIn" "values" (list "true") }}
+  {{- range $terms }}
+    {{- $_ := set . "matchExpressions" (append (.matchExpressions | default list) $hasDriver) }}
+  {{- end }}
+  {{- $required := dict "requiredDuringSchedulingIgnoredDuringExecution" (dict "nodeSelectorTerms" $terms) }}
+  {{- $_ := set $storage "affinity" (mergeOverwrite $affinity (dict "nodeAffinity" $required)) }}
+{{- end }}
 {{- $claim := $storage.volumeClaim }}
 {{- if and $claim.enabled (lt (include "hearth.mebibytes" $claim.size | int64) (add (include "hearth.mebibytes" $storage.nvmeCapacity) 1024)) }}
   {{- fail (printf "storage.volumeClaim.size is %s, but must exceed storage.nvmeCapacity (%v) by at least 1Gi; change one of them" $claim.size $storage.nvmeCapacity) }}
@@ -43,7 +54,7 @@ spec:
     matchLabels:
       {{- include "hearth.selector" "storage" | nindent 6 }}
   template:
-    {{- include "hearth.pod" (dict "root" . "role" "storage" "key" "storage" "pod" $storage "hasHostPaths" (not $claim.enabled) "hostCapacity" $storage.hostCapacity "nvmeCapacity" $storage.nvmeCapacity) | nindent 4 }}
+    {{- include "hearth.pod" (dict "root" . "role" "storage" "key" "storage" "pod" $storage "hasHostPaths" (not $claim.enabled) "hostCapacity" $storage.hostCapacity "nvmeCapacity" (include "hearth.diskCapacity" $storage)) | nindent 4 }}
 {{- if $claim.enabled }}
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
