@@ -78,6 +78,8 @@ const PROCESS_BYTES: u64 = 320 << 20;
 const CPU_BYTES: u64 = 8 << 20;
 /// The page tables take 1/N of the arena, where N is this value: 8 bytes for each page of 4 KiB.
 const PAGE_TABLE_DIVISOR: u64 = 512;
+/// Bytes in a NIC's tables for each page of the arena: an entry of 8 bytes in each of the two registrations.
+const NIC_ENTRY_BYTES: u64 = 16;
 /// Memory for the metadata of a block on disk: 121 bytes in the store's index and 96 in the directory, rounded up.
 const BLOCK_METADATA_BYTES: u64 = 256;
 
@@ -138,6 +140,12 @@ impl MemoryPlan {
             + cpu_count * CPU_BYTES
     }
 
+    /// Returns the memory that the tables of `nic_count` RDMA devices take if the arena has pages of `page_bytes`. The kernel
+    /// takes it from the host, and not from the node's control group.
+    pub fn nic_table_bytes(&self, nic_count: usize, page_bytes: u64) -> u64 {
+        self.arena_bytes / page_bytes * NIC_ENTRY_BYTES * nic_count as u64
+    }
+
     /// Returns how much of the planned memory counts against the limit of `system`: all of it, or only the part besides
     /// the arena if the arena fits into reserved huge pages.
     ///
@@ -157,7 +165,7 @@ impl MemoryPlan {
     /// free.
     ///
     /// After a restart, the former arena exists until all engines have unpinned it. The node waits for that, because the
-    /// host may lack the memory for both.
+    /// host or the control group may lack the memory for both.
     pub(crate) async fn check(&self) -> Result<(), MemoryShortage> {
         warn_of_gpu_memory();
         let mut system = SystemMemory::read(std::process::id());
@@ -212,7 +220,7 @@ impl MemoryShortage {
 pub struct SystemMemory {
     /// Memory of the machine, or the limit of a control group if that is lower.
     pub limit_bytes: u64,
-    /// Memory of the machine that is available now.
+    /// Memory that is available now: that of the machine, or what shared memory leaves of a control group's limit.
     pub free_bytes: u64,
     /// Memory in reserved huge pages of 2 MiB.
     pub reserved_bytes: u64,
@@ -224,21 +232,46 @@ impl SystemMemory {
     /// Reads the figures for the process with this id. Without `/proc`, there is no limit.
     pub fn read(pid: u32) -> Self {
         let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
-        let cgroup_limit_bytes = cgroup_limit_files(&groups).into_iter().filter_map(read_number).min();
+        let limits: Vec<GroupLimit> =
+            cgroup_limit_files(&groups).iter().filter_map(|file| GroupLimit::read(file)).collect();
         let huge_pages = read_number(HUGE_PAGES_FILE).unwrap_or(0);
         let meminfo = read_to_string("/proc/meminfo").unwrap_or_default();
-        Self::parse(&meminfo, cgroup_limit_bytes, huge_pages)
+        Self::parse(&meminfo, &limits, huge_pages)
     }
 
-    /// Combines the figures of the kernel with the limit of a container. An unknown figure imposes no limit.
-    fn parse(meminfo: &str, cgroup_limit_bytes: Option<u64>, huge_pages: u64) -> Self {
+    /// Combines the figures of the kernel with the limits of the control groups. An unknown figure imposes no limit.
+    fn parse(meminfo: &str, limits: &[GroupLimit], huge_pages: u64) -> Self {
         let machine_bytes = meminfo_bytes(meminfo, "MemTotal").unwrap_or(u64::MAX);
+        let available_bytes = meminfo_bytes(meminfo, "MemAvailable").unwrap_or(u64::MAX);
         Self {
-            limit_bytes: machine_bytes.min(cgroup_limit_bytes.unwrap_or(u64::MAX)),
-            free_bytes: meminfo_bytes(meminfo, "MemAvailable").unwrap_or(u64::MAX),
+            limit_bytes: limits.iter().map(|group| group.limit_bytes).fold(machine_bytes, u64::min),
+            free_bytes: limits.iter().map(GroupLimit::free_bytes).fold(available_bytes, u64::min),
             reserved_bytes: huge_pages * HUGE_PAGE_BYTES,
             shared_bytes: meminfo_bytes(meminfo, "Shmem").unwrap_or(0),
         }
+    }
+}
+
+/// A control group with a memory limit.
+struct GroupLimit {
+    limit_bytes: u64,
+    /// A former arena stays here as long as any process maps it, also after its node has ended.
+    shared_bytes: u64,
+}
+
+impl GroupLimit {
+    /// Reads the group whose limit is in `limit_file`; `None` if it has none.
+    fn read(limit_file: &Path) -> Option<Self> {
+        let statistics = read_to_string(limit_file.with_file_name("memory.stat")).unwrap_or_default();
+        // Version 1 has a second line, which includes the groups below.
+        let values =
+            statistics.lines().filter_map(|line| line.trim_start_matches("total_").strip_prefix("shmem "));
+        let shared_bytes = values.filter_map(|value| value.parse().ok()).max().unwrap_or(0);
+        Some(Self { limit_bytes: read_number(limit_file)?, shared_bytes })
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.limit_bytes.saturating_sub(self.shared_bytes)
     }
 }
 
@@ -302,11 +335,33 @@ mod tests {
             free_bytes: free << 30,
             reserved_bytes: 1 << 30,
         };
-        assert_eq!(SystemMemory::parse(MEMINFO, None, 512), gib(24, 8));
-        assert_eq!(SystemMemory::parse(MEMINFO, Some(1 << 30), 512), gib(1, 8));
+        assert_eq!(SystemMemory::parse(MEMINFO, &[], 512), gib(24, 8));
+        let container = GroupLimit { limit_bytes: 1 << 30, shared_bytes: 0 };
+        assert_eq!(SystemMemory::parse(MEMINFO, &[container], 512), gib(1, 1));
         let unknown =
             SystemMemory { limit_bytes: u64::MAX, free_bytes: u64::MAX, reserved_bytes: 0, shared_bytes: 0 };
-        assert_eq!(SystemMemory::parse("", None, 0), unknown);
+        assert_eq!(SystemMemory::parse("", &[], 0), unknown);
+    }
+
+    #[test]
+    fn a_former_arena_in_a_parent_group_is_not_free() {
+        for statistics in ["anon 5\nshmem 4294967296\nshmem_thp 7\n", "shmem 0\ntotal_shmem 4294967296\n"] {
+            let pod = tempfile::tempdir().unwrap();
+            write(pod.path().join("memory.max"), "5368709120\n").unwrap();
+            write(pod.path().join("memory.stat"), statistics).unwrap();
+            let container = GroupLimit { limit_bytes: 5 << 30, shared_bytes: 0 };
+            let limits = [container, GroupLimit::read(&pod.path().join("memory.max")).unwrap()];
+            assert_eq!(SystemMemory::parse(MEMINFO, &limits, 0).free_bytes, 1 << 30);
+        }
+    }
+
+    #[test]
+    fn small_pages_make_the_tables_of_nics_large() {
+        let plan = MemoryPlan::new(1_500_000_000_000, 0, 0, 0);
+        assert_eq!(
+            [4_096, HUGE_PAGE_BYTES].map(|page| plan.nic_table_bytes(8, page) / 1_000_000),
+            [46_874, 91]
+        );
     }
 
     #[test]

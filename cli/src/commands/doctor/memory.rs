@@ -53,7 +53,7 @@ impl MemoryFacts {
     }
 
     pub(super) fn findings(&self, config: &Config) -> [Finding; 2] {
-        [self.capacity_finding(config), self.huge_page_finding(config.host_capacity_bytes)]
+        [self.capacity_finding(config), self.huge_page_finding(config)]
     }
 
     /// Reports an error if the node needs more memory than the host or its control group has. Warns if a node that does
@@ -85,7 +85,8 @@ impl MemoryFacts {
     }
 
     /// Checks that the arena gets large pages: reserved huge pages, large base pages, or transparent huge pages.
-    fn huge_page_finding(&self, arena_bytes: u64) -> Finding {
+    fn huge_page_finding(&self, config: &Config) -> Finding {
+        let arena_bytes = config.host_capacity_bytes;
         if self.huge_page_bytes >= arena_bytes {
             return Finding::ok("huge-pages", "reserved huge pages cover --host-capacity");
         }
@@ -117,9 +118,19 @@ impl MemoryFacts {
         if has_transparent_pages {
             return Finding::ok("huge-pages", "the node can use transparent huge pages");
         }
+
+        let mut message =
+            "the node gets no huge pages, so large transfers take up to twice as long".to_owned();
+        if let Ok(addresses @ [_, ..]) = config.rdma_addresses(config.data_listen.port()).as_deref() {
+            let table_bytes = MemoryPlan::of(config).nic_table_bytes(addresses.len(), self.page_bytes as u64);
+            message = format!(
+                "{message}, and the tables of its NICs need {} of the host",
+                format_bytes(table_bytes)
+            );
+        }
         Finding::warning(
             "huge-pages",
-            "the node gets no huge pages, so large transfers take up to twice as long",
+            message,
             format!(
                 "run {reserve_command}, or `echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled`"
             ),
@@ -176,5 +187,7 @@ mod tests {
         ] {
             assert_only(facts.findings(&test_config("--host-capacity 4GiB")), level, text);
         }
+        let with_nics = test_config("--host-capacity 4GiB --rdma-listen 10.0.0.1:7403,10.1.0.1:7403");
+        assert_only(facts(8, 8, 0, "deny", new).findings(&with_nics), Level::Warning, "NICs need 32.0 MiB");
     }
 }
