@@ -48,6 +48,7 @@ impl RegisteredDevice {
     /// Registers the client's staging memory with this device, so that nodes can read and write it. Large memory is
     /// registered in several pieces, because some NICs limit the size of a region.
     pub(crate) fn add_staging(&mut self, staging: Arc<StagingMemory>) -> Result<(), VerbsError> {
+        staging.prepare_for_registration();
         let memory = staging.mapping().memory();
         let pieces = RegionPieces { len_bytes: memory.len() };
         let mut regions = Vec::new();

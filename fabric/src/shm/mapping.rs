@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 use std::{io, thread};
 
+use hearth_huge_pages::HUGE_PAGE_BYTES;
 use hearth_proto::limits::STAGING_BYTES_MAX;
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs, ftruncate, memfd_create,
@@ -14,8 +15,6 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
 use super::confinement::confine_pages;
 
-/// Size of a huge page. The kernel can map one only if the address and the offset in the file are multiples of it.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Bytes that one system call unmaps. The engine's calls of `mmap` wait for it, and it removes up to 8,192 entries of the
 /// page tables. A terabyte at once would take seconds.
 const UNMAP_PIECE_BYTES: usize = 16 * HUGE_PAGE_BYTES;

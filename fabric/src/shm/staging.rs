@@ -3,19 +3,23 @@
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Once, OnceLock};
 
+use hearth_huge_pages::allocate_huge_pages;
 use rustix::fs::SealFlags;
 
 use super::confinement::{CloseOnFork, ForkLock};
 use super::mapping::Mapping;
 use crate::drivers::cuda::{Context, GpuError, PinnedPages};
 use crate::drivers::range_pool::{PoolRange, RangePool};
+use crate::drivers::verbs::has_rdma_device;
 
 /// The staging memory, and which parts of it are free.
 pub(crate) struct StagingMemory {
     /// Empty until a GPU is attached. It precedes the mapping, so that the memory is unpinned before it is unmapped.
     pinned: OnceLock<Result<PinnedPages, GpuError>>,
+    /// Completed when the pages are allocated for a registration.
+    allocation: Once,
     mapping: Mapping,
     /// It precedes the descriptor, so that it is dropped first.
     _close_on_fork: CloseOnFork,
@@ -45,6 +49,7 @@ impl StagingMemory {
         let (mapping, memfd) = Mapping::create("hearth-staging", len, seals)?;
         Ok(Arc::new(Self {
             pinned: OnceLock::new(),
+            allocation: Once::new(),
             mapping,
             _close_on_fork: fork_lock.close_on_fork(memfd.as_fd()),
             memfd,
@@ -52,11 +57,26 @@ impl StagingMemory {
         }))
     }
 
+    /// Allocates all pages, as huge ones if possible. It must precede the first registration with a GPU or a NIC, which would
+    /// allocate small pages, and keep the kernel from replacing them.
+    pub(crate) fn prepare_for_registration(&self) {
+        self.allocation.call_once(|| {
+            // SAFETY: `allocate_huge_pages` needs a writable mapping, which `Mapping::create` returns.
+            if let Err(error) = unsafe { allocate_huge_pages(self.mapping.memory()) } {
+                tracing::debug!(%error, "fabric: a part of the staging memory is not in huge pages");
+            }
+        });
+    }
+
     /// Pins the staging memory, so that all GPUs can access it directly. Only the first call tries. A failure is logged
     /// and kept for [`Self::pinning_error`]. The memory is pinned in one piece, so that a kernel can write to any range
     /// of it.
     pub(crate) fn pin(&self, context: &Arc<Context>) {
         self.pinned.get_or_init(|| {
+            // Only the tables of a NIC are worth allocating memory that the driver may then refuse to pin.
+            if has_rdma_device() {
+                self.prepare_for_registration();
+            }
             // SAFETY: `PinnedPages::new` needs writable memory that stays mapped and is not pinned yet. The mapping is
             // writable and is dropped after the result, and this closure runs once.
             let pinned = unsafe { PinnedPages::new(context, self.mapping.memory()) };

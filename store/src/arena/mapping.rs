@@ -7,10 +7,9 @@ use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
+use hearth_huge_pages::{HUGE_PAGE_BYTES, allocate_huge_pages};
 use rustix::fs::{SealFlags, fcntl_add_seals};
 use rustix::param::page_size;
-
-use super::huge_pages::{HUGE_PAGE_BYTES, allocate_pages};
 
 const NAME: &CStr = c"hearth-arena";
 
@@ -135,11 +134,19 @@ impl Mapping {
         NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))
     }
 
-    /// Allocates the pages of a range of bytes now, as [`allocate_pages`] does. The contents do not change, and other threads
-    /// may use the range meanwhile.
+    /// Allocates the pages of a range of bytes now, as [`allocate_huge_pages`] does.
     pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
-        let page_bytes = if self.is_hugetlb { HUGE_PAGE_BYTES } else { page_size() };
-        allocate_pages(range, page_bytes, |offset, len_bytes, advice| self.advise(offset, len_bytes, advice))
+        assert!(range.end <= self.len_bytes, "a part of the arena");
+        if self.is_hugetlb {
+            // One call for each huge page, because other threads cannot change mappings during a call.
+            for offset in range.step_by(HUGE_PAGE_BYTES) {
+                self.advise(offset, page_size(), libc::MADV_POPULATE_WRITE)?;
+            }
+            return Ok(());
+        }
+        let start = NonNull::new(self.at(range.start)).expect("the mapping has an address");
+        // SAFETY: `allocate_huge_pages` needs a part of a writable mapping, which the assertion has checked.
+        unsafe { allocate_huge_pages(NonNull::slice_from_raw_parts(start, range.len())) }
     }
 
     /// Excludes the mapping from core files and child processes, because it has the blocks of all tenants (INV-TENANT).

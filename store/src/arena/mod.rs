@@ -8,7 +8,6 @@
 //! slot comes from the range of the calling thread's node if that has space. All ranges share one order of eviction.
 
 mod block;
-mod huge_pages;
 mod mapping;
 mod numa;
 mod prefetch;
@@ -27,8 +26,8 @@ use parking_lot::Mutex;
 
 pub(crate) use block::HostBlock;
 pub use block::Lease;
+use hearth_huge_pages::HUGE_PAGE_BYTES;
 use hearth_proto::limits::SECTOR_BYTES;
-use huge_pages::HUGE_PAGE_BYTES;
 use mapping::Mapping;
 pub use numa::NumaNode;
 pub(crate) use prefetch::prefetch;

@@ -1,16 +1,20 @@
-//! The allocation of the arena in transparent huge pages.
+//! The allocation of shared memory in transparent huge pages, for the arena and for staging memory.
 //!
 //! A NIC needs an entry in its tables for each page that is registered, and a drive one segment for each page of a transfer.
 //! With small pages, a transfer of 1 MiB takes up to twice as long and twice the CPU time. Huge pages are also the fastest way
 //! to allocate the memory.
 //!
 //! *Source*: `MADV_COLLAPSE` in madvise(2).
+#![allow(unsafe_code)] // Advice about mapped memory has no safe form.
 
 use std::io;
 use std::ops::Range;
+use std::ptr::NonNull;
+
+use rustix::param::page_size;
 
 /// The size of a huge page. The kernel can map one only if the address and the offset in the file are multiples of it.
-pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Page size from which pages are not collapsed into huge pages. A transparent huge page then has 512 MiB, which a running
 /// host rarely has in one piece, and a transfer has few segments even without huge pages.
 const LARGE_PAGE_BYTES: usize = 64 << 10;
@@ -21,35 +25,53 @@ const ATTEMPTS_MAX: usize = 3;
 /// After this many failures in a row, the host has no more huge pages. Each attempt may compact memory, which is slow.
 const FAILURES_MAX: usize = 32;
 
-/// Allocates the pages at the offsets `range` of a mapping now, as huge pages where the system permits it. `advise` calls
-/// madvise(2) with an offset, a length and the advice. An error means that a part has small pages, or is allocated on first use.
-pub(super) fn allocate_pages(
-    range: Range<usize>,
+/// Allocates the pages of `memory` now, as huge pages where the system permits it. The contents do not change, and other
+/// threads may use the memory meanwhile. The pages come from the NUMA node of the calling thread.
+///
+/// # Errors
+/// A part of the memory has small pages, or is allocated only on first use.
+///
+/// # Safety
+/// `memory` is part of a writable mapping that exists during the call.
+pub unsafe fn allocate_huge_pages(memory: NonNull<[u8]>) -> io::Result<()> {
+    let advise = |address: usize, len_bytes: usize, advice: libc::c_int| {
+        let start = memory.cast::<u8>().as_ptr().with_addr(address);
+        // SAFETY: `madvise` needs mapped memory, which the caller guarantees. Neither advice changes its contents.
+        let status = unsafe { libc::madvise(start.cast(), len_bytes, advice) };
+        if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    };
+    let start = memory.addr().get();
+    allocate_with(start..start + memory.len(), page_size(), advise)
+}
+
+/// Allocates the memory at `addresses` with calls of `advise`, which takes an address, a length and the advice.
+fn allocate_with(
+    addresses: Range<usize>,
     page_bytes: usize,
     mut advise: impl FnMut(usize, usize, libc::c_int) -> io::Result<()>,
 ) -> io::Result<()> {
-    let whole_pages_end = range.end - range.end % HUGE_PAGE_BYTES;
-    let whole_pages = range.start.next_multiple_of(HUGE_PAGE_BYTES)..whole_pages_end;
+    let whole_pages_end = addresses.end - addresses.end % HUGE_PAGE_BYTES;
+    let whole_pages = addresses.start.next_multiple_of(HUGE_PAGE_BYTES)..whole_pages_end;
     let result =
         if page_bytes < LARGE_PAGE_BYTES { collapse(whole_pages, page_bytes, &mut advise) } else { Ok(()) };
 
     // The rest gets small pages. Each call is short, because other threads cannot change mappings during it.
-    for start in range.clone().step_by(HUGE_PAGE_BYTES) {
-        advise(start, HUGE_PAGE_BYTES.min(range.end - start), libc::MADV_POPULATE_WRITE)?;
+    for start in addresses.clone().step_by(HUGE_PAGE_BYTES) {
+        advise(start, HUGE_PAGE_BYTES.min(addresses.end - start), libc::MADV_POPULATE_WRITE)?;
     }
     result
 }
 
-/// Builds the huge pages at the offsets `range` in batches. The kernel skips a busy page, and ends a batch at a page that it cannot
+/// Builds the huge pages at `addresses` in batches. The kernel skips a busy page, and ends a batch at a page that it cannot
 /// allocate, so a batch that fails is repeated page by page.
 fn collapse(
-    range: Range<usize>,
+    addresses: Range<usize>,
     page_bytes: usize,
     advise: &mut impl FnMut(usize, usize, libc::c_int) -> io::Result<()>,
 ) -> io::Result<()> {
     let mut result = Ok(());
-    for start in range.clone().step_by(BATCH_BYTES) {
-        let batch = start..range.end.min(start + BATCH_BYTES);
+    for start in addresses.clone().step_by(BATCH_BYTES) {
+        let batch = start..addresses.end.min(start + BATCH_BYTES);
         // The kernel builds a huge page only where a small page is present, and on the NUMA node of that page.
         for page in batch.clone().step_by(HUGE_PAGE_BYTES) {
             advise(page, page_bytes, libc::MADV_POPULATE_WRITE)?;
@@ -94,20 +116,20 @@ mod tests {
     /// Allocates two batches and a rest at each end, on a kernel that fails with `errno_of(page, attempt)`. Returns the number
     /// of huge pages, the number of calls that collapse, and whether the result is `Ok`.
     fn allocate(errno_of: fn(usize, usize) -> Option<i32>) -> (usize, usize, bool) {
-        let range = 4_096..HUGE_PAGE_BYTES + 2 * BATCH_BYTES + 8_192;
-        let mut attempts = vec![0; range.end / HUGE_PAGE_BYTES];
+        let addresses = 4_096..HUGE_PAGE_BYTES + 2 * BATCH_BYTES + 8_192;
+        let mut attempts = vec![0; addresses.end / HUGE_PAGE_BYTES];
         let mut huge_pages = BTreeSet::new();
         let mut call_count = 0;
-        let mut populated_end = range.start;
-        let result = allocate_pages(range.clone(), 4_096, |offset, len_bytes, advice| {
+        let mut populated_end = addresses.start;
+        let result = allocate_with(addresses.clone(), 4_096, |address, len_bytes, advice| {
             if advice == libc::MADV_POPULATE_WRITE {
-                if offset == populated_end {
+                if address == populated_end {
                     populated_end += len_bytes;
                 }
                 return Ok(());
             }
             call_count += 1;
-            for page in (offset..offset + len_bytes).step_by(HUGE_PAGE_BYTES) {
+            for page in (address..address + len_bytes).step_by(HUGE_PAGE_BYTES) {
                 let number = page / HUGE_PAGE_BYTES;
                 attempts[number] += 1;
                 if let Some(errno) = errno_of(number, attempts[number]) {
@@ -117,7 +139,7 @@ mod tests {
             }
             Ok(())
         });
-        assert_eq!(populated_end, range.end);
+        assert_eq!(populated_end, addresses.end);
         (huge_pages.len(), call_count, result.is_ok())
     }
 
