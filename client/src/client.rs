@@ -88,6 +88,13 @@ impl Client {
         &self.parts.config
     }
 
+    /// Connects to the client's own node unless it is connected, so that the next get does not wait for the handshakes. The
+    /// workers of engines call this at intervals, because their loads have short deadlines, and nodes restart.
+    #[doc(hidden)]
+    pub async fn connect_own_node(&self) {
+        self.parts.store_probe.connect_own_node().await;
+    }
+
     // Reading blocks.
 
     /// Finds the replicas of each block of a chain within `timeout` (default: the client's deadline). If no

@@ -45,6 +45,17 @@ impl StoreProbe {
         any_healthy(probed_data_peers.map(|peer| self.check_data_peer(peer, until))).await
     }
 
+    /// Implements [`crate::Client::connect_own_node`].
+    pub(crate) async fn connect_own_node(&self) {
+        // The first call that needs the store reports the error.
+        if self.topology.local_node().is_none() && self.discovery.nodes().await.is_err() {
+            return;
+        }
+        if let Some(peer) = self.topology.local_node().and_then(|node| self.topology.data_peer(node)) {
+            peer.connect_ahead(&self.config, Instant::now() + self.config.connect_timeout).await;
+        }
+    }
+
     /// Checks that a node answers a gRPC call, and that its cluster has a node that is up.
     async fn check_control_peer(
         &self,

@@ -245,6 +245,11 @@ impl DataPeer {
         Ok(lease)
     }
 
+    /// Opens a connection unless one is open. No call needs it yet, so a failure does not count against the node.
+    pub(crate) async fn connect_ahead(&self, config: &ClientConfig, deadline: Instant) {
+        let _left_to_a_call = self.connect_unless_connected(config, TransferSpec::default(), deadline).await;
+    }
+
     /// Describes a transfer of `bytes`, for the selection of its connection. `locality` finds out where the caller's
     /// memory is, and is called only if the selection depends on that.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
@@ -291,7 +296,8 @@ impl DataPeer {
         spec: TransferSpec,
         deadline: Instant,
     ) -> Result<ConnectionLease, NodeFailure> {
-        let (peer, config) = (Arc::clone(self), config.clone());
+        let peer = Arc::clone(self);
+        let config = config.clone();
         let attempt = tokio::spawn(async move { peer.connect_in_time(&config, spec, deadline).await });
         attempt.await.unwrap_or_else(|_| Err(self.health.failure(FailureCause::closed())))
     }

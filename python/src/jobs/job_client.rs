@@ -93,7 +93,8 @@ impl Drop for ProcessState {
     }
 }
 
-/// Reports the load throughput of a worker to the router, until the executor is dropped.
+/// Reports the load throughput of a worker to the router, and keeps the worker connected to its own node, until the
+/// executor is dropped.
 async fn report_periodically(executor: Weak<JobExecutor>, worker: router::ReportMeasurementsRequest) {
     loop {
         tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
@@ -101,6 +102,7 @@ async fn report_periodically(executor: Weak<JobExecutor>, worker: router::Report
         if !executor.breaker.admits() {
             continue;
         }
+        executor.breaker.client().connect_own_node().await;
         let routing = executor.breaker.client().routing();
         if let Err(error) = routing.report_bandwidth(worker.clone(), None).await {
             tracing::debug!(%error, "cannot report the load throughput to a router");
