@@ -399,23 +399,35 @@ class HintScenarios(ABC):
         site.flood(DISK_MIB + 2 * MEMORY_MIB)
         assert site.load(control) == 0, "without a cold node, the disk is the last tier"
 
-        prompt = site.store(user(text(1_024)))
-        assert site.ask(prompt, "first") >= 1_024
-        assert site.stored(prompt, "host") >= 1_024 and site.load(prompt) >= 1_024
+        # An engine waits in proportion to a prompt's length, and these loads include the first connections to two nodes.
+        prompt = site.store(user(text(3_072)))
+        assert site.ask(prompt, "first") >= 3_072
+        assert site.stored(prompt, "host") >= 3_072 and site.load(prompt) >= 3_072
         site.move_to_disk(prompt)
-        assert site.load(prompt) >= 1_024
+        assert site.load(prompt) >= 3_072
 
         folder = site.node.data_dir.with_name("cold")
         folder.mkdir()
         options = {"flags": ["--cold", *RARE_HEARTBEATS], "certificates": site.node.certificates}
         cold = start_node(site.node.program, folder, join=site.node.addr, nvme_capacity=f"{2 * DISK_MIB}MiB", **options)
         try:
-            site.flood(DISK_MIB + 2 * MEMORY_MIB)
+            # The blocks that precede the prompt may be lost, but a node also drops what it cannot move as fast as puts arrive.
+            site.flood(DISK_MIB - 4 * MEMORY_MIB)
+            for _ in range(6 * MEMORY_MIB // 16):
+                self._wait_for_moves(site.node)
+                site.flood(16)
             until(lambda: self._nodes_with(site, prompt) == {2})
-            assert site.load(prompt) >= 1_024
+            assert site.load(prompt) >= 3_072
             until(lambda: 1 in self._nodes_with(site, prompt))
         finally:
             cold.kill()
+
+    def _wait_for_moves(self, node: Node) -> None:
+        """Waits until a node has stopped moving blocks to others."""
+        previous = None
+        while (moved := [line for line in node.read_metrics() if line.startswith("hearth_pool_moved_bytes_total")]) != previous:
+            previous = moved
+            time.sleep(0.2)
 
     def _nodes_with(self, site: Site, prompt: Messages) -> set[int]:
         """Returns the ids of the nodes that have blocks of a prompt."""
