@@ -4,6 +4,7 @@
 mod bundle;
 mod callers;
 mod faults;
+mod guide;
 mod local_node;
 mod nics;
 mod paths;

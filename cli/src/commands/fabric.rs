@@ -39,7 +39,11 @@ pub(crate) async fn probe(
 
 fn probe_row(probe: &TransportProbe) -> Vec<String> {
     let transport = match &probe.device {
-        Some(device) => format!("{} from {device}", probe.transport.as_str()),
+        Some(device) if probe.ece_options != 0 => {
+            format!("rdma from {device} with ECE {:#x}", probe.ece_options)
+        }
+        Some(device) if probe.speed.is_ok() => format!("rdma from {device} without ECE"),
+        Some(device) => format!("rdma from {device}"),
         None => probe.transport.as_str().to_owned(),
     };
     let mut cells = vec![probe.node.to_string(), probe.address.clone(), transport];
@@ -59,6 +63,7 @@ fn probe_json(probe: &TransportProbe) -> serde_json::Value {
         json!({ "node_id": probe.node.0, "address": probe.address, "transport": probe.transport.as_str() });
     if let Some(device) = &probe.device {
         value["device"] = json!(device);
+        value["ece_options"] = json!(probe.ece_options);
     }
     match &probe.speed {
         Ok(speed) => {

@@ -47,6 +47,8 @@ pub struct TransportProbe {
     pub address: String,
     /// The RDMA device of this host that was used, if it is known.
     pub device: Option<String>,
+    /// The options on which both RDMA devices have agreed by enhanced connection establishment (ECE); zero for none.
+    pub ece_options: u32,
     /// The transport whose speed the probe measured.
     pub transport: TransportKind,
     /// The measured speed.
@@ -100,9 +102,12 @@ impl TransportProber {
         let mut probes = Vec::new();
         for node in nodes.into_iter().filter(is_up) {
             for (transport, address) in transports_of(&node) {
-                let speed = match self.connect_to(&node, transport, address, options.timeout).await {
-                    Some(Ok(connection)) => measure(&connection, options).await,
-                    Some(Err(error)) => Err(error),
+                let (speed, ece_options) = match self
+                    .connect_to(&node, transport, address, options.timeout)
+                    .await
+                {
+                    Some(Ok(connection)) => (measure(&connection, options).await, connection.ece_options()),
+                    Some(Err(error)) => (Err(error), 0),
                     None => continue,
                 };
                 let device = match transport {
@@ -112,7 +117,14 @@ impl TransportProber {
                     TransportKind::Shm | TransportKind::Tcp => None,
                 };
                 let node = NodeId(node.node_id);
-                probes.push(TransportProbe { node, address: address.to_owned(), device, transport, speed });
+                probes.push(TransportProbe {
+                    node,
+                    address: address.to_owned(),
+                    device,
+                    ece_options,
+                    transport,
+                    speed,
+                });
             }
         }
         probes

@@ -237,6 +237,11 @@ impl Cluster {
         self.0.registration.report_exhaustion();
     }
 
+    /// Advertises these comma-separated RDMA addresses from now on. The node keeps its incarnation, and thus its blocks.
+    pub fn set_rdma_addresses(&self, addresses: String) {
+        self.0.registration.set_rdma_addresses(addresses);
+    }
+
     /// The name of a node that has recently called [`Self::report_exhaustion`].
     pub fn exhausted_node(&self) -> Option<String> {
         self.0.registration.exhausted_node()

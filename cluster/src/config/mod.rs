@@ -78,7 +78,7 @@ pub struct NodeAddresses {
     pub control: String,
     /// The block service.
     pub data: String,
-    /// The block service over RDMA, if the node has a device.
+    /// The block service over RDMA, if the node has a device at its start.
     pub rdma: Option<String>,
 }
 

@@ -9,6 +9,7 @@ use hearth_proto::limits::PROPOSE_ATTEMPT_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, Incarnation, planted_bug, v1};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use v1::RefusalReason;
 use v1::send_heartbeat_response::Result as HeartbeatReply;
@@ -45,6 +46,8 @@ pub(crate) struct Registration {
     receiver: Arc<HeartbeatReceiver>,
     /// The incarnation under which this process is registered.
     registered: watch::Sender<Option<Incarnation>>,
+    /// The comma-separated RDMA addresses that the node has now.
+    rdma_addresses: Mutex<String>,
     /// Whether this process has begun to end in order.
     is_stopping: AtomicBool,
     /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
@@ -73,6 +76,7 @@ impl Registration {
             other_clusters,
             receiver,
             registered: watch::Sender::new(None),
+            rdma_addresses: Mutex::new(parts.config.addresses.rdma.clone().unwrap_or_default()),
             is_stopping: AtomicBool::new(false),
             own_exhaustion: RecentMember::default(),
             confirmed_exhaustion: RecentMember::default(),
@@ -103,6 +107,11 @@ impl Registration {
         self.is_stopping.store(true, Ordering::Relaxed);
         let proposal = self.proposer.propose(GroupId::CONTROL, self.registration_command(), deadline);
         matches!(proposal.await, Ok((_, Kind::Registered(_))))
+    }
+
+    /// Replaces the node's RDMA addresses. The next heartbeat finds the record outdated, and the node registers again.
+    pub(crate) fn set_rdma_addresses(&self, addresses: String) {
+        *self.rdma_addresses.lock() = addresses;
     }
 
     /// Records that this node has no file descriptors for new connections. For some seconds its heartbeats report that to
@@ -217,7 +226,7 @@ impl Registration {
             zone: config.zone.clone(),
             command_version: self.tuning.command_version,
             storage_only: config.storage_only,
-            rdma_address: config.addresses.rdma.clone().unwrap_or_default(),
+            rdma_address: self.rdma_addresses.lock().clone(),
             start_count: self.introductions.start_count(),
         };
         command::new(Body::RegisterNode(register))
@@ -282,8 +291,8 @@ impl Registration {
     }
 
     /// Whether this node must register again although `incarnation` is up, because its record in the control state
-    /// differs from its real properties. Either its start counter has advanced, or another node has registered wrong
-    /// properties in its name.
+    /// differs from its real properties. Its start counter has advanced, its RDMA devices have changed, or another node has
+    /// registered wrong properties in its name.
     fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
         let config = &self.config;
         let control = self.control.read();
@@ -291,7 +300,7 @@ impl Registration {
         let is_wrong = record.name != config.name
             || record.control_address != config.addresses.control
             || record.data_address != config.addresses.data
-            || record.rdma_address != config.addresses.rdma.as_deref().unwrap_or_default()
+            || record.rdma_address != *self.rdma_addresses.lock()
             || record.host_capacity_bytes != config.host_capacity_bytes
             || record.nvme_capacity_bytes != config.nvme_capacity_bytes
             || record.zone != config.zone

@@ -41,7 +41,8 @@ pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) 
     let arena = source_start..source_start + len;
     let accept = async {
         let request = listener.next().await?;
-        let accepting = request.accept(ClusterId::default(), |id| {
+        let listener = listener.clone();
+        let accepting = request.accept(ClusterId::default(), move |id| {
             listener.domain(id, |domain| domain.set_arena(arena, Access::Write))
         });
         accepting.await

@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 use super::credit::{SIGNALS, SendCredits};
 use super::handshake::Handshake;
 use crate::drivers::verbs::{
-    CmEvent, CmId, ConnectionEnd, Message, PostOutcome, ProtectionDomain, QueueDepths, QueuePair, VerbsError,
-    WorkCompletion, WorkError, WorkRequest,
+    CmEvent, CmId, ConnectionEnd, DropOnBlockingThread, Message, PostOutcome, ProtectionDomain, QueueDepths,
+    QueuePair, VerbsError, WorkCompletion, WorkError, WorkRequest,
 };
 use crate::topology::Locality;
 
@@ -94,14 +94,14 @@ enum OnWorkError {
 
 /// A queue pair that is ready to receive messages, and is not connected yet.
 pub(super) struct PreparedChannel {
-    pub(super) pair: QueuePair,
+    pub(super) pair: DropOnBlockingThread<Arc<QueuePair>>,
     /// The messages for sending.
     free_messages: Vec<Message>,
 }
 
 /// One end of an RDMA connection.
 pub(crate) struct RdmaChannel {
-    pair: QueuePair,
+    pair: DropOnBlockingThread<Arc<QueuePair>>,
     /// Length of the longest message that the peer accepts, in bytes.
     peer_message_bytes: usize,
     state: Mutex<ChannelState>,
@@ -129,7 +129,7 @@ impl RdmaChannel {
         for message in receive_messages {
             pair.post_receive(message)?;
         }
-        Ok(PreparedChannel { pair, free_messages })
+        Ok(PreparedChannel { pair: DropOnBlockingThread::new(Arc::new(pair)), free_messages })
     }
 
     /// Creates the channel of an established connection, after the handshake with `peer`.
@@ -185,7 +185,9 @@ impl RdmaChannel {
     pub(crate) async fn run(self: Arc<Self>) {
         let served = self.serve().await;
         self.close(served.err());
-        self.pair.disconnect();
+        let channel = Arc::clone(&self);
+        // The task is cancelled only with the runtime, which then drops the queue pair.
+        let _cancelled = tokio::task::spawn_blocking(move || channel.pair.disconnect()).await;
         self.readable.notify_one();
         self.writable.notify_one();
 

@@ -22,9 +22,12 @@ pub use bare::measure_rdma_writes;
 pub use channel::rdma_message_bytes_max;
 pub(crate) use channel::{CHANNEL_BYTES, RdmaChannel};
 pub use class::RdmaClass;
-pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, PeerAuthentication, RdmaConnectError, connect, resolve};
+pub use connect::{ListenError, RdmaListener};
 pub(crate) use device::RegisteredDevice;
 pub use routes::{RdmaRoute, RdmaRoutes};
-pub use source::{DeviceNames, ParseDevicesError, RdmaDevices, limit_rdma_addresses, split_rdma_addresses};
+pub use source::{
+    DeviceNames, HostPorts, ParseDevicesError, PortState, RdmaDevices, limit_rdma_addresses,
+    split_rdma_addresses,
+};
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

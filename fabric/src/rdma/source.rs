@@ -1,8 +1,11 @@
 //! The RDMA devices of this host that a client or a node may use. [`super::routes`] chooses among them for each node.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
+use std::sync::Arc;
 
 use hearth_proto::limits::RDMA_ADDRESS_BYTES_MAX;
 use parking_lot::Mutex;
@@ -18,6 +21,8 @@ use crate::topology::Locality;
 const RDMA_VARIABLE: &str = "HEARTH_RDMA";
 /// The variable in which operators select the devices for NCCL.
 const NCCL_VARIABLE: &str = "NCCL_IB_HCA";
+/// Free file descriptors that a scan of the ports needs. It uses two, and other threads may take some meanwhile.
+const SCAN_DESCRIPTORS: usize = 8;
 /// The length of the subnet's prefix in a GID.
 const GID_PREFIX_BITS: u8 = 64;
 
@@ -60,6 +65,39 @@ enum NameMatching {
     Exact,
     /// As for NCCL: all devices whose names begin with the name, unless `=` precedes the list.
     AsNccl,
+}
+
+/// The RDMA ports of this host at one moment.
+pub struct HostPorts(Arc<[RdmaPort]>);
+
+/// The port with an address.
+#[derive(Clone, Copy)]
+pub struct PortState<'a> {
+    /// The name of the port's device.
+    pub device: &'a str,
+    /// The position among all ports, in the order of the PCI bus.
+    pub position: usize,
+    /// False while the link is down.
+    pub has_link: bool,
+}
+
+impl HostPorts {
+    /// Reads the ports from sysfs, which blocks the thread. [`RdmaDevices`] chooses among the result from now on.
+    ///
+    /// # Errors
+    /// The process is short of file descriptors, so that all ports would seem to be missing.
+    pub fn scan() -> io::Result<Self> {
+        let spares: Vec<File> = (0..SCAN_DESCRIPTORS).map(|_| File::open("/")).collect::<io::Result<_>>()?;
+        drop(spares);
+        Ok(Self(RdmaPort::read_again()))
+    }
+
+    /// Returns the port that has an IP address or a GID.
+    pub fn find(&self, address: IpAddr) -> Option<PortState<'_>> {
+        let position = self.0.iter().position(|port| port.has_address(address))?;
+        let port = &self.0[position];
+        Some(PortState { device: &port.device_name, position, has_link: port.rate_gbit_per_s.is_some() })
+    }
 }
 
 /// The error for a text that selects no [`RdmaDevices`].

@@ -30,7 +30,9 @@ impl Config {
     /// [`RdmaUnused`]: the node serves blocks over TCP.
     pub fn rdma_addresses(&self, data_port: u16) -> Result<Vec<SocketAddr>, RdmaUnused> {
         let mut addresses = match &self.rdma_listen {
-            RdmaListen::Auto if self.finds_nics() => vec![SocketAddr::new(self.any_address(), data_port)],
+            RdmaListen::Auto if self.wants_rdma() && has_rdma_device() => {
+                vec![SocketAddr::new(self.any_address(), data_port)]
+            }
             RdmaListen::Auto | RdmaListen::Off => return Ok(Vec::new()),
             RdmaListen::Addresses(addresses) => addresses.clone(),
         };
@@ -61,9 +63,13 @@ impl Config {
         if is_choosing { Some(&self.rdma_devices) } else { None }
     }
 
-    /// Whether the node looks for NICs by itself: it serves other hosts, and this host has an RDMA device.
-    fn finds_nics(&self) -> bool {
-        !self.data_listen.ip().is_loopback() && self.rdma_devices != RdmaDevices::Off && has_rdma_device()
+    /// Whether the node is meant to use the RDMA devices that its host has or gains.
+    pub(crate) fn wants_rdma(&self) -> bool {
+        match self.rdma_listen {
+            RdmaListen::Auto => !self.data_listen.ip().is_loopback() && self.rdma_devices != RdmaDevices::Off,
+            RdmaListen::Off => false,
+            RdmaListen::Addresses(_) => true,
+        }
     }
 
     /// Returns the unspecified address of the family that the block service uses.

@@ -357,7 +357,7 @@ pub(super) const RDMA_UNUSED: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "The node leaves RDMA devices unused",
-    fix: "remove the cause and restart the node. If it is meant to use TCP, set --rdma-listen off",
+    fix: "remove the cause; only a changed setting or limit needs a restart. If the node is meant to use TCP, set --rdma-listen off",
 };
 
 const RENEW_CERTIFICATE: &str = "run `hearth certs renew ROLE FOLDER` or your own issuer, and replace the changed files in \

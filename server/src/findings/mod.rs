@@ -21,7 +21,6 @@ mod discards;
 mod displacement;
 mod engines;
 mod observer;
-mod rdma;
 mod rules;
 mod summary;
 mod wear;
@@ -38,7 +37,6 @@ pub(crate) use self::certificates::CertificateFacts;
 pub use self::certificates::format_expiry;
 pub(crate) use self::discards::Discards;
 pub(crate) use self::observer::{NodeObserver, StartFacts, describe_metrics};
-pub(crate) use self::rdma::RdmaUse;
 pub use self::summary::{StatusAnswer, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 

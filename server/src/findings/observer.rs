@@ -17,9 +17,9 @@ use super::certificates::CertificateFacts;
 use super::discards::Discards;
 use super::displacement::DisplacementHistory;
 use super::engines;
-use super::rdma::RdmaUse;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
+use crate::peers::Nics;
 use crate::pool::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, refused_puts};
 use crate::telemetry::usage::{NodeUsage, namespace_names};
@@ -49,9 +49,9 @@ pub(crate) struct NodeObserver {
     samples: Mutex<RecentSamples>,
 }
 
-/// What a node has found when it started. Reading the present state of these facts blocks the thread.
+/// What a node has found when it started. Reading the present state of the discards blocks the thread.
 pub(crate) struct StartFacts {
-    pub(crate) rdma_use: RdmaUse,
+    pub(crate) nics: Option<Arc<Nics>>,
     pub(crate) discards: Discards,
 }
 
@@ -65,7 +65,6 @@ struct RecentSamples {
     corrupt_blocks: RareEvents,
     lost_blocks: RareEvents,
     disconnected_engines: Vec<String>,
-    rdma_problems: Vec<String>,
     discards: Vec<String>,
 }
 
@@ -100,11 +99,7 @@ impl NodeObserver {
         write_budget_bytes: Option<u64>,
         start_facts: StartFacts,
     ) -> Self {
-        let samples = RecentSamples {
-            rdma_problems: start_facts.rdma_use.problems(),
-            discards: start_facts.discards.facts(),
-            ..RecentSamples::default()
-        };
+        let samples = RecentSamples { discards: start_facts.discards.facts(), ..RecentSamples::default() };
         Self {
             usage: NodeUsage::new(store.clone(), cluster.clone()),
             cluster,
@@ -127,12 +122,8 @@ impl NodeObserver {
             self.record_sample(disconnected_engines);
             self.record_displacements();
             let facts = Arc::clone(&self.start_facts);
-            let read =
-                tokio::task::spawn_blocking(move || (facts.rdma_use.problems(), facts.discards.facts()));
-            if let Ok((rdma_problems, discards)) = read.await {
-                let mut samples = self.samples.lock();
-                samples.rdma_problems = rdma_problems;
-                samples.discards = discards;
+            if let Ok(discards) = tokio::task::spawn_blocking(move || facts.discards.facts()).await {
+                self.samples.lock().discards = discards;
             }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -254,7 +245,7 @@ impl NodeObserver {
         let corrupt_blocks = samples.corrupt_blocks.count_if_recent(CORRUPTION_LIFETIME);
         let lost_blocks = samples.lost_blocks.count_if_recent(COLD_LOSS_LIFETIME);
         let disconnected_engines = samples.disconnected_engines.clone();
-        let rdma_problems = samples.rdma_problems.clone();
+        let rdma_problems = self.start_facts.nics.as_ref().map(|nics| nics.problems()).unwrap_or_default();
         let discards = samples.discards.clone();
         // The lock is released here, because `wear` below takes it too.
         drop(samples);

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile, VerbsError};
+use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile};
 use hearth_store::NumaNode;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
@@ -92,26 +91,6 @@ impl DataPlane {
             // The socket's file has to exist for as long as the service runs.
             drop(file);
         }))
-    }
-
-    /// Adds `address` to the RDMA listener, which is created if there is none.
-    ///
-    /// # Errors
-    /// [`VerbsError`] if RDMA is not available on this machine or at this address.
-    pub(crate) fn listen_rdma(
-        &self,
-        listener: &mut Option<RdmaListener>,
-        address: SocketAddr,
-    ) -> Result<(), VerbsError> {
-        // The listener must be registered with the runtime that serves its connections.
-        let _runtime = self.threads.handle().enter();
-        match listener {
-            Some(listener) => listener.add(address),
-            None => {
-                *listener = Some(RdmaListener::bind(address)?);
-                Ok(())
-            }
-        }
     }
 
     /// Starts to serve blocks over RDMA until `stop` is cancelled. The returned future ends when all requests have

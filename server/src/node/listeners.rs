@@ -1,133 +1,25 @@
 //! Listening sockets of a node, and the addresses that the node advertises for them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::ops::Range;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::{RdmaClass, RdmaDevices, RdmaListener, TransferMemory, limit_rdma_addresses};
 use hearth_proto::limits::{CONNECTIONS_MAX, SEED_TIMEOUT};
 use tokio::net::{TcpListener, TcpSocket};
 
-use super::data_plane::DataPlane;
 use super::{Endpoints, NodeError, listener_failed};
 use crate::config::Config;
-use crate::peers::OwnRails;
 
-/// All network listeners of a node. The Unix socket for clients on the same host is opened separately.
+/// The TCP listeners of a node. RDMA and the Unix socket for clients on the same host are opened separately.
 pub(crate) struct Listeners {
     pub(crate) control: TcpListener,
     pub(crate) http: TcpListener,
     pub(crate) probes: Option<TcpListener>,
-    pub(crate) blocks: BlockListeners,
-}
-
-/// The listeners of the block service.
-pub(crate) struct BlockListeners {
     pub(crate) data: TcpListener,
-    /// `None` without an RDMA device. Clients then use TCP (INV-HARMLESS).
-    pub(crate) rdma: Option<RdmaListener>,
-    pub(crate) rdma_problems: RdmaProblems,
-}
-
-/// Why RDMA devices that the node is meant to use are unused, each with its fix.
-#[derive(Default)]
-pub(crate) struct RdmaProblems(pub(crate) Vec<String>);
-
-impl RdmaProblems {
-    /// Logs a problem, and keeps it for the node's findings.
-    fn report(&mut self, problem: String) {
-        tracing::warn!("{problem}");
-        self.0.push(problem);
-    }
-}
-
-impl BlockListeners {
-    /// Registers the arena with the RDMA devices, for clients and for copies to other nodes. A device that cannot
-    /// register it for clients is removed from the listener and from the advertised `addresses`. Returns the devices that
-    /// can send copies; `None` if there are none.
-    pub(crate) async fn register_rdma(
-        &mut self,
-        config: &Config,
-        data_plane: &DataPlane,
-        arena: Range<usize>,
-        addresses: &mut NodeAddresses,
-    ) -> Option<OwnRails> {
-        let mut listener = self.rdma.take()?;
-        // Each early return closes the listener, whose addresses must then not be advertised.
-        addresses.rdma = None;
-
-        let memory = TransferMemory::of_arena(arena.clone());
-        let memory_for_copies = memory.clone();
-        let mut problems = std::mem::take(&mut self.rdma_problems);
-        let registration = data_plane.handle().spawn_blocking(move || {
-            register_for_clients(&mut listener, &arena, &mut problems);
-            let devices = register_for_copies(&listener, &memory_for_copies, &mut problems);
-            (listener, devices, problems)
-        });
-        let (listener, devices, problems) = registration.await.ok()?;
-        self.rdma_problems = problems;
-
-        let remaining_addresses = advertised_rdma_addresses(&listener)?;
-        addresses.rdma = Some(remaining_addresses);
-        tracing::info!(devices = listener.device_names().join(","), "serves blocks over RDMA");
-        self.rdma = Some(listener);
-
-        if devices.is_empty() {
-            return None;
-        }
-        let default_class = RdmaClass::default();
-        let class = RdmaClass {
-            traffic_class: config.rdma_traffic_class.or(default_class.traffic_class),
-            service_level: config.rdma_service_level.or(default_class.service_level),
-        };
-        Some(OwnRails { memory, devices: RdmaDevices::Addresses(devices), class })
-    }
-}
-
-/// Registers the arena with each device of a listener, and stops listening on the devices that refuse.
-fn register_for_clients(listener: &mut RdmaListener, arena: &Range<usize>, problems: &mut RdmaProblems) {
-    let addresses: Vec<SocketAddr> = listener.addresses().collect();
-    for address in addresses {
-        if let Err(error) = listener.register_arena(address, arena.clone()) {
-            problems.report(format!("the RDMA device at {address} is not used: {error}"));
-            listener.remove(address);
-        }
-    }
-}
-
-/// Registers the arena for copies to other nodes, and returns the addresses of the devices that have accepted it.
-fn register_for_copies(
-    listener: &RdmaListener,
-    memory: &TransferMemory,
-    problems: &mut RdmaProblems,
-) -> Vec<IpAddr> {
-    let mut devices = Vec::new();
-    for address in listener.addresses() {
-        match memory.register_rdma(address) {
-            Ok(()) => devices.push(address.ip()),
-            Err(error) => {
-                problems.report(format!(
-                    "copies to other nodes do not use the RDMA device at {address}: {error}"
-                ));
-            }
-        }
-    }
-    devices
-}
-
-/// Returns the comma-separated addresses of a listener; `None` if it has none.
-fn advertised_rdma_addresses(listener: &RdmaListener) -> Option<String> {
-    let addresses: Vec<String> = listener.addresses().map(|address| address.to_string()).collect();
-    if addresses.is_empty() {
-        return None;
-    }
-    Some(addresses.join(","))
 }
 
 impl Listeners {
-    /// Opens all configured listeners. A TCP address that cannot be used is an error, but an RDMA address only causes a
-    /// warning.
-    pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
+    /// Opens all configured listeners.
+    pub(crate) fn bind(config: &Config) -> Result<Self, NodeError> {
         let probes = match config.probe_listen {
             Some(address) => Some(bind_tcp("--probe-listen", address)?),
             None => None,
@@ -135,35 +27,28 @@ impl Listeners {
         let control = bind_tcp("--listen", config.listen)?;
         let http = bind_tcp("--http-listen", config.http_listen)?;
         let data = bind_tcp("--data-listen", config.data_listen)?;
-        let mut rdma_problems = RdmaProblems::default();
-        let rdma = bind_rdma(data_plane, config, bound_address(&data)?.port(), &mut rdma_problems);
-        Ok(Self { control, http, probes, blocks: BlockListeners { data, rdma, rdma_problems } })
+        Ok(Self { control, http, probes, data })
     }
 
     /// Returns the bound addresses. They differ from the settings where these have port 0.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, NodeError> {
         Ok(Endpoints {
             control: bound_address(&self.control)?,
-            data: bound_address(&self.blocks.data)?,
+            data: bound_address(&self.data)?,
             http: bound_address(&self.http)?,
         })
     }
 
-    /// Returns the addresses that the node advertises for its `endpoints`.
+    /// Returns the TCP addresses that the node advertises for its `endpoints`.
     ///
     /// # Errors
     /// [`NodeError::NoAdvertisedHost`] if the node listens on all addresses of a host without a network.
     pub(crate) async fn addresses(
-        &self,
         config: &Config,
         endpoints: &Endpoints,
     ) -> Result<NodeAddresses, NodeError> {
         let data = advertised_address(config, endpoints.data).await?;
-        Ok(NodeAddresses {
-            control: advertised_address(config, endpoints.control).await?,
-            rdma: self.blocks.rdma.as_ref().and_then(advertised_rdma_addresses),
-            data,
-        })
+        Ok(NodeAddresses { control: advertised_address(config, endpoints.control).await?, rdma: None, data })
     }
 }
 
@@ -186,48 +71,6 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(CONNECTIONS_MAX as u32)
-}
-
-/// Listens on each of the node's RDMA addresses at which RDMA is available, and reports the others. Returns `None` if no
-/// address works.
-fn bind_rdma(
-    data_plane: &DataPlane,
-    config: &Config,
-    data_port: u16,
-    problems: &mut RdmaProblems,
-) -> Option<RdmaListener> {
-    let addresses = match config.rdma_addresses(data_port) {
-        Ok(addresses) => addresses,
-        Err(cause) => {
-            problems.report(format!("blocks use TCP: {cause}"));
-            return None;
-        }
-    };
-
-    let advertised = limit_rdma_addresses(&addresses);
-    if advertised.len() < addresses.len() {
-        problems.report(format!(
-            "only {} of {} RDMA devices are used, evenly spread over the PCI bus, because a node cannot advertise more \
-             addresses of this length; choose among them with --rdma-devices or --rdma-listen",
-            advertised.len(),
-            addresses.len()
-        ));
-    }
-
-    let mut listener = None;
-    for address in advertised {
-        let Err(error) = data_plane.listen_rdma(&mut listener, address) else { continue };
-        let cause = match std::error::Error::source(&error) {
-            Some(source) => format!("{error} ({source})"),
-            None => error.to_string(),
-        };
-        problems.report(format!("cannot serve blocks over RDMA at {address}: {cause}; {}", error.fix()));
-        // The other addresses would fail for the same reason.
-        if error.is_absence() {
-            break;
-        }
-    }
-    listener
 }
 
 /// Returns the `HOST:PORT` under which others reach a listener that is bound to `bound`. The host is `--advertise-host`

@@ -36,13 +36,13 @@ use tokio_util::sync::CancellationToken;
 
 use self::data_plane::DataPlane;
 use self::frontend::{Frontend, HttpListeners, ServiceThreads};
-use self::listeners::{BlockListeners, Listeners};
+use self::listeners::Listeners;
 pub use self::memory::{MemoryPlan, MemoryShortage, SystemMemory};
 use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
 use crate::config::Config;
-use crate::findings::{Discards, NodeObserver, RdmaUse, StartFacts};
+use crate::findings::{Discards, NodeObserver, StartFacts};
 use crate::formats::{FormatError, check_formats};
-use crate::peers::OwnRails;
+use crate::peers::Nics;
 use crate::pool::drain::PutAdmission;
 use crate::pool::purge::{DISK_TIER_FOLDER, Purger, read_mark};
 use crate::pool::{ClusterHost, Pool};
@@ -173,7 +173,8 @@ pub struct Node {
     data_plane: DataPlane,
     threads: ServiceThreads,
     pool: Arc<Pool>,
-    own_rails: Option<OwnRails>,
+    /// `None` if the node is not meant to use RDMA.
+    nics: Option<Arc<Nics>>,
     observer: Arc<NodeObserver>,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
@@ -201,9 +202,9 @@ impl Node {
         let tls = read_certificates(&config)?;
         let data_plane = DataPlane::start()?;
         let threads = ServiceThreads::start(&config)?;
-        let mut listeners = Listeners::bind(&config, &data_plane)?;
+        let mut listeners = Listeners::bind(&config)?;
         let endpoints = listeners.endpoints()?;
-        let mut addresses = listeners.addresses(&config, &endpoints).await?;
+        let mut addresses = Listeners::addresses(&config, &endpoints).await?;
 
         // HTTP starts first, so that probes and the console show what the later steps wait for.
         let mut tasks = JoinSet::new();
@@ -216,8 +217,8 @@ impl Node {
             .map_err(|source| NodeError::PurgeRecord { path: mark_path.clone(), source })?;
         let (store, discards) = open_store(&config, &data_dir).await?;
         let (_, arena_range) = store.arena();
-        let own_rails =
-            listeners.blocks.register_rdma(&config, &data_plane, arena_range, &mut addresses).await;
+        let nics = Nics::start(&config, endpoints.data.port(), arena_range, data_plane.handle()).await;
+        addresses.rdma = nics.as_ref().map(|nics| nics.advertised()).filter(|list| !list.is_empty());
 
         let member =
             find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)
@@ -225,9 +226,7 @@ impl Node {
         let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
         let node_uuid = data_dir.identity().uuid_bytes();
         let purger = Purger::open(cluster.clone(), store.clone(), mark_path, mark, member, node_uuid).await?;
-        let pool = create_pool(&config, &cluster, &store, own_rails.clone());
-        let rdma_problems = std::mem::take(&mut listeners.blocks.rdma_problems.0);
-        let rdma_use = RdmaUse::new(&config, rdma_problems, addresses.rdma.as_deref());
+        let pool = create_pool(&config, &cluster, &store, nics.clone());
         let observer = Arc::new(NodeObserver::new(
             cluster.clone(),
             store.clone(),
@@ -235,7 +234,7 @@ impl Node {
             Arc::clone(&pool),
             frontend.routing.clone(),
             config.write_budget_bytes,
-            StartFacts { rdma_use, discards },
+            StartFacts { nics: nics.clone(), discards },
         ));
         frontend.health.set_open(&store, &cluster, pool.counters(), &pool, &observer);
         frontend.access.set_cluster(&cluster);
@@ -249,7 +248,7 @@ impl Node {
             data_plane,
             threads,
             pool,
-            own_rails,
+            nics,
             observer,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
@@ -259,7 +258,7 @@ impl Node {
             tasks,
             data_dir,
         };
-        if let Err(error) = node.spawn_tasks(listeners.control, listeners.blocks, member) {
+        if let Err(error) = node.spawn_tasks(listeners.control, listeners.data, member) {
             node.close(Instant::now()).await;
             return Err(error);
         }
@@ -344,10 +343,10 @@ impl Node {
     fn spawn_tasks(
         &mut self,
         control: TcpListener,
-        blocks: BlockListeners,
+        data: TcpListener,
         member: Member,
     ) -> Result<(), NodeError> {
-        self.spawn_services(control, blocks, member)?;
+        self.spawn_services(control, data, member)?;
 
         let cluster = self.cluster.clone();
         let keeper = Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.pool) });
@@ -429,7 +428,7 @@ fn save_start_count(data_dir: &mut DataDir, count: u64) -> bool {
 
 /// Creates the pool, which moves and copies blocks between nodes. Also gives the store the means to ask whether another
 /// node has a durable replica of a block.
-fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Option<OwnRails>) -> Arc<Pool> {
+fn create_pool(config: &Config, cluster: &Cluster, store: &Store, nics: Option<Arc<Nics>>) -> Arc<Pool> {
     let pool_config = PoolConfig {
         zone: config.zone.clone().unwrap_or_default(),
         is_pooled: !config.separate_cache,
@@ -438,7 +437,7 @@ fn create_pool(config: &Config, cluster: &Cluster, store: &Store, own_rails: Opt
         repair_grace: Duration::from_millis(config.repair_grace_ms),
         window_bytes: PoolConfig::window_bytes_for(config.host_capacity_bytes),
     };
-    let pool = Pool::new(ClusterHost::new(cluster.clone(), own_rails), store.clone(), pool_config);
+    let pool = Pool::new(ClusterHost::new(cluster.clone(), nics), store.clone(), pool_config);
     store.set_remote_replicas(Arc::new(DirectoryCopies {
         cluster: cluster.clone(),
         pool: Arc::downgrade(&pool),

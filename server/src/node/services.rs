@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::middleware;
 use hearth_cluster::{Cluster, Member};
 use hearth_daemon::http::{HttpServer, ServedProtocol};
-use hearth_fabric::{AcceptGuard, RdmaListener, TransportKind};
+use hearth_fabric::{AcceptGuard, TransportKind};
 use hearth_proto::limits::{CONNECTIONS_MAX, SEED_CALL_VALID};
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::block_service::{StoreService, durable_budget};
-use super::listeners::BlockListeners;
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, CallTurns, is_node_call, log_commands, take_turns};
@@ -44,9 +43,6 @@ const HTTP_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// Connections of the listener for health probes, and the memory for their requests.
 const PROBE_CONNECTIONS_MAX: usize = 256;
 const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Interval at which the node releases RDMA devices that were removed from its host. It is short, because some drivers
-/// wait for the release before a device can return.
-const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the node checks that it has file descriptors. Each check repeats the report of their lack.
 const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,13 +56,13 @@ impl Node {
     pub(super) fn spawn_services(
         &mut self,
         control: TcpListener,
-        listeners: BlockListeners,
+        data: TcpListener,
         member: Member,
     ) -> Result<(), NodeError> {
         self.spawn_grpc(control, member);
         self.spawn_router();
         self.spawn_background_tasks();
-        self.spawn_block_services(listeners.data, listeners.rdma, member)?;
+        self.spawn_block_services(data, member)?;
         self.spawn_replication();
         Ok(())
     }
@@ -173,12 +169,7 @@ impl Node {
     }
 
     /// Starts the block service on each transport: TCP, and RDMA and shared memory if available.
-    fn spawn_block_services(
-        &mut self,
-        data: TcpListener,
-        rdma: Option<RdmaListener>,
-        member: Member,
-    ) -> Result<(), NodeError> {
+    fn spawn_block_services(&mut self, data: TcpListener, member: Member) -> Result<(), NodeError> {
         let durable_budget = durable_budget(&self.store);
         self.frontend.health.add_budget("durable_puts", durable_budget.clone());
 
@@ -186,9 +177,9 @@ impl Node {
         let served = self.data_plane.serve(data, service, self.stop.clone())?;
         self.tasks.spawn(join_block_service(served));
 
-        if let Some(rdma) = rdma {
+        if let Some(nics) = &self.nics {
             let service = self.store_service(TransportKind::Rdma, member, &durable_budget);
-            let served = self.data_plane.serve_rdma(rdma, service, self.stop.clone());
+            let served = self.data_plane.serve_rdma(nics.listener(), service, self.stop.clone());
             self.tasks.spawn(join_block_service(served));
         }
 
@@ -233,15 +224,13 @@ impl Node {
     }
 
     /// Starts two tasks on the threads of the data plane: the pool, which copies and moves blocks to other nodes, and a
-    /// loop that releases RDMA devices that were removed from the host.
+    /// loop that follows the RDMA devices of the host.
     fn spawn_replication(&mut self) {
-        if let Some(own_rails) = self.own_rails.clone() {
-            self.spawn_optional("a removed RDMA device may not return", async move {
-                loop {
-                    tokio::time::sleep(DEVICE_CHECK_INTERVAL).await;
-                    own_rails.memory.release_removed_devices();
-                }
-            });
+        if let Some(nics) = self.nics.clone() {
+            self.spawn_optional(
+                "this node no longer notices changes of its RDMA devices",
+                nics.follow(self.cluster.clone()),
+            );
         }
         self.spawn_optional(
             "the pool failed: this node sends no further copies and keeps its last quotas",

@@ -1,9 +1,10 @@
-//! Connections to the block services of other nodes.
+//! Connections to the block services of other nodes, and the RDMA devices of this one.
 //!
 //! Every node is reached by TCP, over as many connections as the bytes in flight need.
 //! Copies use RDMA instead if both nodes have it, over two devices in turns.
 //! Each peer has another pair, so that a node uses all its devices. A *rail* is the connection over one pair of devices.
 
+mod nics;
 mod probe;
 
 use std::hash::{BuildHasher, RandomState};
@@ -12,14 +13,15 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionLease, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute,
-    SharedPool, TransferMemory, TransferSpec, Transport, TransportKind,
+    ConnectError, Connection, ConnectionLease, ConnectionOptions, RdmaRoute, SharedPool, TransferSpec,
+    Transport, TransportKind,
 };
 use hearth_proto::limits::{PEER_CALL_TIMEOUT, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
+pub(crate) use self::nics::Nics;
 pub(crate) use self::probe::DataPortProbe;
 
 /// Limit of TCP connections to one node. Public clouds give one connection about a tenth of a host's link, and the copies
@@ -38,18 +40,10 @@ const RAIL_CONNECT_TIMEOUT: Duration = Duration::from_millis(RDMA_CONNECT_MS_MAX
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
 const PEERS_MAX: usize = 128;
 
-/// The RDMA devices of this node, which have registered its arena for other nodes to read.
-#[derive(Clone)]
-pub(crate) struct OwnRails {
-    pub(crate) memory: TransferMemory,
-    pub(crate) devices: RdmaDevices,
-    pub(crate) class: RdmaClass,
-}
-
 /// The other nodes to which this node has sent blocks or requests.
 pub(crate) struct BlockPeers {
     peers: Mutex<FxHashMap<NodeId, Arc<BlockPeer>>>,
-    own_rails: Option<OwnRails>,
+    nics: Option<Arc<Nics>>,
 }
 
 /// Another node at its current address.
@@ -59,7 +53,7 @@ pub(crate) struct BlockPeer {
     tcp: SharedPool,
     /// Held while the first TCP connection is opened, so that concurrent copies open only one.
     connecting: tokio::sync::Mutex<()>,
-    own_rails: Option<OwnRails>,
+    nics: Option<Arc<Nics>>,
     /// A random number that selects the devices for this peer.
     spread: usize,
     rails: Mutex<PeerRails>,
@@ -84,14 +78,15 @@ struct Rail {
 }
 
 impl BlockPeers {
-    pub(crate) fn new(own_rails: Option<OwnRails>) -> Self {
-        Self { peers: Mutex::default(), own_rails }
+    pub(crate) fn new(nics: Option<Arc<Nics>>) -> Self {
+        Self { peers: Mutex::default(), nics }
     }
 
     /// Forgets the peers that are not in `nodes`, or have another address there. Their connections close after their last
-    /// call.
+    /// call. Also drops the RDMA connections that have ended, which would keep a removed device open.
     pub(crate) fn retain(&self, nodes: &[v1::Node]) {
         self.peers.lock().retain(|id, peer| {
+            peer.rails.lock().open.retain(|rail| !rail.connection.is_closed());
             nodes.iter().any(|node| node.node_id == id.0 && node.data_address == peer.address)
         });
     }
@@ -110,20 +105,20 @@ impl BlockPeers {
             return Arc::clone(peer);
         }
 
-        let peer = Arc::new(BlockPeer::new(node, address, self.own_rails.clone()));
+        let peer = Arc::new(BlockPeer::new(node, address, self.nics.clone()));
         peers.insert(node, Arc::clone(&peer));
         peer
     }
 }
 
 impl BlockPeer {
-    fn new(node: NodeId, address: &str, own_rails: Option<OwnRails>) -> Self {
+    fn new(node: NodeId, address: &str, nics: Option<Arc<Nics>>) -> Self {
         Self {
             node,
             address: address.to_owned(),
             tcp: SharedPool::new(TCP_CONNECTIONS_MAX),
             connecting: tokio::sync::Mutex::default(),
-            own_rails,
+            nics,
             spread: RandomState::new().hash_one(node) as usize,
             rails: Mutex::default(),
         }
@@ -181,13 +176,13 @@ impl BlockPeer {
     /// Returns one of the open RDMA connections to this peer, each in turn; `None` if none is open, so that the copy uses
     /// TCP. At intervals the call also starts a task that opens the missing connections, for which no copy waits.
     pub(crate) fn next_rail(self: &Arc<Self>, cluster: &Cluster) -> Option<Connection> {
-        let own_rails = self.own_rails.as_ref()?;
+        let nics = self.nics.as_ref()?;
         let mut rails = self.rails.lock();
         let now = Instant::now();
         rails.open.retain(|rail| !rail.connection.is_closed());
         if !rails.is_connecting && rails.connect_at.is_none_or(|at| at <= now) {
             rails.is_connecting = true;
-            tokio::spawn(Arc::clone(self).connect_rails(own_rails.clone(), cluster.clone()));
+            tokio::spawn(Arc::clone(self).connect_rails(Arc::clone(nics), cluster.clone()));
         }
 
         rails.turn += 1;
@@ -200,16 +195,16 @@ impl BlockPeer {
 
     /// Tries the RDMA routes to this peer in their order of preference until enough of them are connected, and closes the
     /// connections on all other routes. Then sets the time of the next attempt.
-    async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster) {
+    async fn connect_rails(self: Arc<Self>, nics: Arc<Nics>, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
-            memory: own_rails.memory,
-            rdma_class: own_rails.class,
+            memory: nics.memory_for_copies.clone(),
+            rdma_class: nics.class,
             ..connection_options(&cluster)
         };
         drop(cluster);
 
-        let routes = own_rails.devices.routes(&node.rdma_address, &[], self.spread);
+        let routes = nics.devices_for_copies().routes(&node.rdma_address, &[], self.spread);
         let mut working_routes = Vec::new();
         for route in routes.ordered {
             if working_routes.len() >= routes.wanted {

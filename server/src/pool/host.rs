@@ -1,6 +1,7 @@
 //! The cluster as the pool uses it: the control state, the directory, and the connections to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::peers::{BlockPeers, OwnRails};
+use crate::peers::{BlockPeers, Nics};
 
 /// Time limit of one request for copies of popular blocks. It is longer than [`PEER_CALL_TIMEOUT`], because the answer waits
 /// for the transfers. The next lookups request the rest.
@@ -41,8 +42,8 @@ pub(crate) struct ClusterHost {
 }
 
 impl ClusterHost {
-    pub(crate) fn new(cluster: Cluster, own_rails: Option<OwnRails>) -> Self {
-        Self { cluster, peers: BlockPeers::new(own_rails), channels: Mutex::default() }
+    pub(crate) fn new(cluster: Cluster, nics: Option<Arc<Nics>>) -> Self {
+        Self { cluster, peers: BlockPeers::new(nics), channels: Mutex::default() }
     }
 
     pub(crate) fn cluster(&self) -> &Cluster {

@@ -84,6 +84,12 @@ pub enum Refusal {
     TrafficClass,
     /// To close a queue pair to its peer. Like `irdma`, the driver reports success, and keeps it open.
     AccessFlags,
+    /// To pass requests for connections to a listener, as with a GID outside the host's network namespace.
+    Listeners,
+    /// Enhanced connection establishment (ECE), which only recent NICs of NVIDIA have.
+    Ece,
+    /// To follow the rules of ECE: it accepts a connection with options that no NIC has.
+    ValidEce,
 }
 
 impl HostDescription {
@@ -135,6 +141,9 @@ impl Nic {
     /// The partition of all InfiniBand ports. Like that of a cloud's tenant, it is not the default one, in which the
     /// ports are limited members.
     pub const PARTITION_KEY: u16 = 0x8011;
+
+    /// The options of enhanced connection establishment (ECE) that a NIC supports.
+    pub const ECE_OPTIONS: u32 = 0x3000_0002;
 
     /// Returns the IP address of a RoCE NIC, or the GID of an InfiniBand NIC as an IPv6 address. An EFA has neither.
     pub fn address(&self) -> Option<IpAddr> {

@@ -66,6 +66,8 @@ pub enum NicActivity {
     OpenedToPeer,
     /// A connection was established, whose packets have this class and level.
     Connected { traffic_class: u8, service_level: u8 },
+    /// A queue pair has become ready to receive with these options of enhanced connection establishment.
+    UsesEce { options: u32 },
     /// The NIC has sent memory of its host, for an own RDMA write or a peer's RDMA read. Messages are not recorded.
     Sent { bytes: u64 },
     /// The NIC has written to memory of its host, for a peer's RDMA write or an own RDMA read.
@@ -89,6 +91,7 @@ impl FakeFabric {
     pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
         let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
         sysfs::write_host(&host.sysfs(), &host.description);
+        fs::write(host.connection_manager_file(), "").expect("the temporary folder is writable");
 
         let library = crate::libraries::library_path("libhearth_fake_verbs.so");
         for library_name in ["libibverbs.so.1", "librdmacm.so.1"] {
@@ -157,9 +160,41 @@ impl FakeHost {
         }
     }
 
-    /// Whether the cable of a NIC is connected.
+    /// Whether the cable of a NIC is connected, and the NIC is present.
     pub fn is_link_up(&self, nic: &Nic) -> bool {
-        sysfs::is_link_up(&self.sysfs(), nic)
+        self.is_present(nic) && sysfs::is_link_up(&self.sysfs(), nic)
+    }
+
+    /// Removes a NIC from the host or adds it again, as unloading and loading its driver do. Every NIC is present at first.
+    pub fn set_present(&self, nic_name: &str, is_present: bool) {
+        let present = self.sysfs().join("class/infiniband").join(nic_name);
+        let absent = self.folder.join(format!("absent-{nic_name}"));
+        let (from, to) = if is_present { (absent, present) } else { (present, absent) };
+        fs::rename(from, to).expect("the NIC has the other state");
+        if !is_present {
+            let removals = File::options().create(true).append(true).open(self.removals_file(nic_name));
+            removals.and_then(|mut file| file.write_all(b"x")).expect("the temporary folder is writable");
+        }
+    }
+
+    /// Whether a NIC is in the host now.
+    pub fn is_present(&self, nic: &Nic) -> bool {
+        !self.folder.join(format!("absent-{}", nic.name)).exists()
+    }
+
+    /// Returns how often a NIC was removed.
+    pub fn removal_count(&self, nic: &Nic) -> u64 {
+        fs::metadata(self.removals_file(&nic.name)).map_or(0, |file| file.len())
+    }
+
+    /// Returns the device file of the connection manager, which a process has open for each of its event channels.
+    pub fn connection_manager_file(&self) -> PathBuf {
+        self.folder.join("rdma_cm")
+    }
+
+    /// Returns the file that grows by a byte with each removal of a NIC.
+    fn removals_file(&self, nic_name: &str) -> PathBuf {
+        self.folder.join(format!("removals-{nic_name}"))
     }
 
     /// Applies `fault` to all RDMA writes that arrive at this host from now on, also in running processes. `None` ends

@@ -9,7 +9,7 @@
 //! (`system.rs`).
 //!
 //! This crate is for tests only. It shows which NIC a program uses, and nothing about speed. Unlike a real NIC, a fake
-//! one stops while its process is stopped, and is never removed.
+//! one stops while its process is stopped, and keeps its `ibv_context` when it returns after a removal.
 #![allow(unsafe_code)] // Implements the C interface of two libraries.
 #![allow(unreachable_pub, reason = "the functions are found by name in the library")]
 #![allow(

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Packet {
     Connect(ConnectionRequest),
-    /// The listener accepts the connection, with this private data.
-    Accept(Vec<u8>),
+    /// The listener accepts the connection, with this private data and these options of ECE.
+    Accept(Vec<u8>, Option<u32>),
     /// The listener refuses the connection, with this private data.
     Reject(Vec<u8>),
     /// The end that connects has received the acceptance.
@@ -39,6 +39,7 @@ pub(crate) struct ConnectionRequest {
     pub(crate) from: SocketAddr,
     pub(crate) to: SocketAddr,
     pub(crate) class: PacketClass,
+    pub(crate) ece: Option<u32>,
     pub(crate) private_data: Vec<u8>,
 }
 

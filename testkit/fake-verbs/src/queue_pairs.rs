@@ -76,6 +76,7 @@ fn create(
         sends: VecDeque::new(),
         receives: VecDeque::new(),
         has_failed: false,
+        ece: None,
         state: state::IBV_QPS_RESET,
         peer_access: forced_access(nic),
     };

@@ -30,6 +30,8 @@ static LIBRARY: LazyLock<Mutex<Library>> = LazyLock::new(Mutex::default);
 #[derive(Default)]
 pub(crate) struct Library {
     pub(crate) event_channels: HashMap<Handle, Notifier<CmEvent>>,
+    /// The device file of the connection manager, which is open once for each event channel.
+    pub(crate) manager_files: HashMap<Handle, File>,
     pub(crate) ids: HashMap<Handle, Id>,
     /// The queue pairs of `ibv_create_qp` that no connection request has named yet.
     pub(crate) unconnected_pairs: HashMap<Handle, QueuePair>,
@@ -64,6 +66,11 @@ pub(crate) struct Id {
     pub(crate) phase: Phase,
     /// The position of the NIC to which the id is bound.
     pub(crate) nic: Option<usize>,
+    /// How often that NIC had been removed when the id was bound.
+    pub(crate) removal_count: u64,
+    /// The options of ECE that the id offers, and those of its peer.
+    pub(crate) local_ece: Option<u32>,
+    pub(crate) remote_ece: Option<u32>,
     pub(crate) local: Option<SocketAddr>,
     pub(crate) peer: Option<SocketAddr>,
     pub(crate) class: PacketClass,
@@ -129,6 +136,8 @@ pub(crate) struct QueuePair {
     /// The requests that wait for a message, the oldest first.
     pub(crate) receives: VecDeque<ReceiveRequest>,
     pub(crate) has_failed: bool,
+    /// The options of ECE, once the application has set them.
+    pub(crate) ece: Option<u32>,
     pub(crate) state: sys::ibv_qp_state::Type,
     /// The flags of the accesses to memory that the queue pair permits its peer, in addition to those of each region.
     pub(crate) peer_access: u32,

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-use hearth_fake_host::{FakeHost, Nic, NicActivity, WriteFault};
+use hearth_fake_host::{FakeHost, Nic, NicActivity, Refusal, WriteFault};
 use rdma_mummy_sys::{ibv_wc_status as status, rdma_cm_event_type as event};
 
 use crate::ids::add_id;
@@ -88,6 +88,9 @@ pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
 /// the queue of the sending thread, or `None` if no process listens at the address. The peer's answer arrives later, as
 /// an event in the id's channel.
 pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> Option<Sender<Outgoing>> {
+    if cable.peer_nic.refusals.contains(&Refusal::Listeners) {
+        return None;
+    }
     let mut stream = UnixStream::connect_addr(&socket_name(&cable.peer_host, request.to));
     // The peer may listen at all IP addresses instead. Such a listener receives no request to a GID.
     if stream.is_err() && request.to.is_ipv4() {
@@ -112,6 +115,8 @@ fn report_request(listener: Handle, stream: UnixStream, request: ConnectionReque
         local: Some(request.to),
         peer: Some(request.from),
         class: request.class,
+        remote_ece: request.ece,
+        removal_count: listener.removal_count,
         ..Id::default()
     };
     let Some(cable) = Cable::working(&id) else { return };
@@ -200,7 +205,7 @@ impl ConnectionEnd {
         while let Some(packet) = read_packet(&self.stream) {
             match packet {
                 Packet::Connect(_) => panic!("a connection is requested twice"),
-                Packet::Accept(private_data) => self.report_response(private_data),
+                Packet::Accept(private_data, ece) => self.report_response(private_data, ece),
                 Packet::Ready => self.establish(),
                 Packet::Reject(private_data) => return self.close(private_data),
                 Packet::Send { immediate, bytes } => {
@@ -218,10 +223,11 @@ impl ConnectionEnd {
     }
 
     /// Reports the peer's acceptance with its `private_data`, to the end that has requested the connection.
-    fn report_response(&self, private_data: Vec<u8>) {
+    fn report_response(&self, private_data: Vec<u8>, ece: Option<u32>) {
         let mut library = Library::lock();
         let Some(id) = library.ids.get_mut(&self.id) else { return };
         id.phase = Phase::Responded;
+        id.remote_ece = ece;
         library.report(self.id, event::RDMA_CM_EVENT_CONNECT_RESPONSE, 0, private_data);
     }
 

@@ -3,23 +3,20 @@
 mod matrix;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
-use hearth_client::{GpuPath, TLS_DIR_VARIABLE};
-use hearth_fake_host::{FakeFabric, FakeHost, HostKind, NicActivity, Refusal};
-use hearth_harness::blocks::{chain, put_all};
+use hearth_client::GpuPath;
+use hearth_fake_host::{FakeFabric, HostKind, NicActivity, Refusal};
 use hearth_harness::{NodeOptions, TIMEOUT, TlsNode};
-use hearth_proto::AckLevel;
 use tokio::process::Command;
 
 use self::matrix::Matrix;
 use crate::faults::assert_one_warning;
+use crate::guide::{PERMISSION, settings_of_guide, start_with_settings, tenant_worker, unused_rdma};
 use crate::scenario::{SEED, Scenario, is_write_to_gpu};
-use crate::worker::{BLOCK_BYTES, BLOCKS, LOCAL_NODE_VARIABLE, Worker};
+use crate::worker::LOCAL_NODE_VARIABLE;
 
 /// The environment of the node's host, as JSON.
 const NODE_HOST_VARIABLE: &str = "HEARTH_TEST_NODE_HOST";
-const PERMISSION: &str = "rdma_unencrypted = true";
 
 #[tokio::test]
 async fn every_transport_makes_the_same_decisions() {
@@ -60,48 +57,6 @@ async fn calls_the_node() {
     let served_count = matrix.check_decisions().await;
     matrix.check_expiry(10).await;
     println!("served {} times", served_count + 1);
-}
-
-/// Returns the settings file of the deployment guide, with the line that permits RDMA.
-fn settings_of_guide() -> String {
-    let guide = std::fs::read_to_string("docs/operations/deploy.md").expect("the guide exists");
-    let (_, rest) = guide.split_once("```toml\n").expect("the guide has settings");
-    let (settings, _) = rest.split_once("```").expect("the settings end");
-    format!("{PERMISSION}\n{settings}")
-}
-
-/// Starts a node on `host` with a settings file, and stores a chain for its tenant. Flags replace only the folders, ports,
-/// sizes and seeds.
-async fn start_with_settings(host: &FakeHost, settings: &str) -> TlsNode {
-    let file = host.root().join("hearthd.toml");
-    std::fs::write(&file, settings).expect("the folder is writable");
-    let config = format!("--config={}", file.display());
-    let options = NodeOptions {
-        environment: host.environment(),
-        ..NodeOptions::minimal(&[&config, "--expect=1", "--advertise-host=127.0.0.1"])
-    };
-    let mut node = TlsNode::new(options).expect("a folder");
-    node.process.host = Ipv4Addr::UNSPECIFIED;
-    node.process.join = Some(node.control_address());
-    node.launch(TIMEOUT).await.expect("the node starts");
-
-    let tenant = node.client(TlsNode::TENANT).expect("a certificate is issued");
-    put_all(&tenant, &chain(SEED, BLOCKS), BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
-    node
-}
-
-/// Starts a worker of the tenant for a GPU of `host`, with additional environment variables.
-fn tenant_worker(node: &TlsNode, host: &FakeHost, gpu: usize, variables: &[(&str, &str)]) -> Worker {
-    let certificate = node.issue(TlsNode::TENANT).expect("a certificate is issued").display().to_string();
-    let variables = [&[(TLS_DIR_VARIABLE, certificate.as_str())], variables].concat();
-    Worker::start_at(host, gpu, &node.control_address(), &variables)
-}
-
-/// Returns the facts of the node's finding about unused RDMA devices, if it has one.
-async fn unused_rdma(node: &TlsNode) -> Option<String> {
-    let operator = node.client(TlsNode::OPERATOR).expect("a certificate is issued");
-    let status = operator.admin().status(&node.control_address()).await.expect("the node answers");
-    status.findings.into_iter().find(|finding| finding.code == "rdma_unused").map(|finding| finding.facts)
 }
 
 #[tokio::test]
@@ -155,25 +110,6 @@ async fn a_node_that_cannot_use_its_nics_serves_over_tcp_and_names_the_fix() {
         let report = tenant_worker(&node, &engine_host, 0, &[]).load(SEED).await;
         assert!(report.bytes_by_path.keys().eq(["tcp"]), "{report:?}");
     }
-}
-
-#[tokio::test]
-async fn a_nic_whose_link_comes_up_after_the_start_is_a_finding() {
-    let fabric = FakeFabric::default();
-    let host = fabric.add_host("node", HostKind::H100InfiniBand.describe(1));
-    host.set_link("mlx5_3", false);
-    let node = start_with_settings(&host, &settings_of_guide()).await;
-    assert_eq!(unused_rdma(&node).await, None);
-
-    host.set_link("mlx5_3", true);
-    // Each request for the status opens a connection with TLS, and the node reads its ports again only after this time.
-    tokio::time::sleep(hearth_proto::limits::RDMA_PORTS_AGE_MAX).await;
-    let is_reported = async || unused_rdma(&node).await.is_some();
-    hearth_harness::TestCluster::wait_until("the node reports the NIC", TIMEOUT, is_reported)
-        .await
-        .expect("a finding");
-    let facts = unused_rdma(&node).await.expect("the finding stays");
-    assert!(facts.starts_with("mlx5_3 had no link"), "{facts}");
 }
 
 #[tokio::test]

@@ -124,6 +124,7 @@ pub(crate) enum PendingMemory {
 struct ConnectionInner {
     transport_kind: TransportKind,
     locality: Locality,
+    ece_options: u32,
     state: Arc<SharedState>,
     peer: PeerInfo,
     /// The frame version that both ends have agreed on.
@@ -185,6 +186,7 @@ impl Connection {
         let mut shm = None;
         let mut exposed_memory = None;
         let mut locality = Locality::default();
+        let mut ece_options = 0;
         let transport_kind = match memory {
             PendingMemory::None => TransportKind::Tcp,
             PendingMemory::Shm(request) => {
@@ -199,6 +201,7 @@ impl Connection {
                 let exposed = ExposedMemory::new(&channel, device, options.is_loopback);
                 exposed_memory = Some(exposed.map_err(ConnectError::NoRdma)?);
                 locality = channel.locality();
+                ece_options = channel.pair().ece_options();
                 TransportKind::Rdma
             }
         };
@@ -210,7 +213,15 @@ impl Connection {
         // Only a closed tracker reports that its tasks have ended.
         tasks.close();
 
-        let inner = ConnectionInner { transport_kind, locality, state, peer, version: ack.version, tasks };
+        let inner = ConnectionInner {
+            transport_kind,
+            locality,
+            ece_options,
+            state,
+            peer,
+            version: ack.version,
+            tasks,
+        };
         Ok(Self { inner: Arc::new(inner), trace: None })
     }
 
@@ -253,6 +264,12 @@ impl Connection {
     /// Returns the location of the RDMA device that transfers the blocks, if there is one.
     pub fn locality(&self) -> Locality {
         self.inner.locality
+    }
+
+    /// Returns the vendor's options, such as congestion control, on which the two RDMA devices have agreed by enhanced
+    /// connection establishment (ECE). Zero stands for none.
+    pub fn ece_options(&self) -> u32 {
+        self.inner.ece_options
     }
 
     /// Whether the node's RDMA device can write into the ring of an attached GPU through this connection now.

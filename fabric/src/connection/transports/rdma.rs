@@ -18,7 +18,7 @@ use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts, ReadHalf,
     WriteHalf,
 };
-use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
+use crate::drivers::verbs::Access;
 use crate::rdma::{
     CHANNEL_BYTES, ConnectionRequest, PeerAuthentication, RdmaChannel, RdmaConnectError, RdmaDevices,
     RdmaListener, RdmaTransfers, connect, rdma_message_bytes_max, resolve,
@@ -62,22 +62,6 @@ struct RdmaAcceptor {
     channel_permits: Arc<Semaphore>,
 }
 
-impl RdmaAcceptor {
-    /// Returns the protection domain that all connections through the device of `id` share. A new domain records the
-    /// service's arena, whose pieces are registered when transfers first use them.
-    fn domain(
-        &self,
-        id: &Arc<CmId>,
-        service: &impl BlockService,
-    ) -> Result<Arc<ProtectionDomain>, VerbsError> {
-        self.listener.domain(id, |domain| {
-            if let Some(Arena { address, len, .. }) = service.arena() {
-                domain.set_arena(address..address + len, Access::Write);
-            }
-        })
-    }
-}
-
 impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
     type Stream = ConnectionRequest;
     type ReadHalf = RdmaReadHalf;
@@ -115,7 +99,16 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
     ) -> io::Result<AcceptedStream<RdmaReadHalf, RdmaWriteHalf>> {
         let peer = request.peer_address().ok_or(io::ErrorKind::AddrNotAvailable)?;
         let permit = Arc::clone(&self.channel_permits).acquire_owned().await.map_err(io::Error::other)?;
-        let accepting = request.accept(service.peer_info().cluster_id, |id| self.domain(id, service));
+        let listener = self.listener.clone();
+        let arena = service.arena().map(|Arena { address, len, .. }| address..address + len);
+        let accepting = request.accept(service.peer_info().cluster_id, move |id| {
+            // The pieces of the arena are registered when transfers first use them, unless the listener has done that.
+            listener.domain(id, |domain| {
+                if let Some(arena) = arena {
+                    domain.set_arena(arena, Access::Write);
+                }
+            })
+        });
         let channel = accepting.await.map_err(io::Error::other)?;
         let (input, output) = split(&channel);
         let rdma = Some(RdmaTransfers::new(&channel));
@@ -188,7 +181,7 @@ async fn open_channel(
     tasks.spawn(async move {
         channel.run().await;
         // The channel may have ended because its device was removed.
-        memory.release_removed_devices();
+        tokio::task::spawn_blocking(move || memory.release_removed_devices());
     });
     Ok(RawConnection { input, output, address: Some(address), memory: pending, tasks })
 }

@@ -10,11 +10,13 @@
 
 mod address;
 mod completions;
+mod ece;
 mod events;
 mod memory;
 mod message;
 mod ports;
 mod queue_pair;
+mod threads;
 
 use std::io;
 use std::ptr::{NonNull, null_mut};
@@ -31,6 +33,7 @@ pub(crate) use queue_pair::{
     ConnectionEnd, PostOutcome, QueueDepths, QueuePair, WithheldMemory, WorkCompletion, WorkError,
     WorkRequest,
 };
+pub(crate) use threads::{DropOnBlockingThread, blocking};
 
 /// Why an RDMA operation failed.
 #[derive(Debug, thiserror::Error)]

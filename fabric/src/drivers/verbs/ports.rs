@@ -72,21 +72,25 @@ pub(crate) enum LinkLayer {
     Efa,
 }
 
+static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
+
 impl RdmaPort {
-    /// Returns the ports of this host's RDMA devices, from a cache that is at most [`PORTS_AGE_MAX`] old. The ports are
+    /// Returns the ports of this host's RDMA devices, from a cache that is at most [`RDMA_PORTS_AGE_MAX`] old. The ports are
     /// in the order of the PCI bus, so that hosts of the same model list corresponding ports at the same positions.
     pub(crate) fn all() -> Arc<[Self]> {
-        static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
-        let mut cache = CACHE.lock();
-        if let Some(cached) = &*cache
+        if let Some(cached) = &*CACHE.lock()
             && cached.read_at.elapsed() < RDMA_PORTS_AGE_MAX
         {
             return Arc::clone(&cached.ports);
         }
+        Self::read_again()
+    }
 
+    /// Reads the ports from sysfs, and replaces the cache.
+    pub(crate) fn read_again() -> Arc<[Self]> {
         let read_at = Instant::now();
         let ports: Arc<[Self]> = read_ports().into();
-        *cache = Some(CachedPorts { read_at, ports: Arc::clone(&ports) });
+        *CACHE.lock() = Some(CachedPorts { read_at, ports: Arc::clone(&ports) });
         ports
     }
 

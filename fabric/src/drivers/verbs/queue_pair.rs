@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use hearth_proto::frame::{RdmaEnds, RemoteMemory};
 use parking_lot::Mutex;
@@ -15,6 +15,7 @@ use sys::{
 };
 
 use super::completions::CompletionQueue;
+use super::ece::Negotiation;
 use super::events::CmId;
 use super::memory::{Access, MemoryRegion, ProtectionDomain};
 use super::message::Message;
@@ -118,6 +119,7 @@ pub(crate) enum ConnectionEnd {
 pub(crate) struct QueuePair {
     raw: NonNull<sys::ibv_qp>,
     end: ConnectionEnd,
+    ece_options: OnceLock<u32>,
     posted: Mutex<PostedRequests>,
     withheld: Arc<Mutex<Vec<Box<dyn Any + Send>>>>,
     completions: CompletionQueue,
@@ -196,8 +198,16 @@ impl QueuePair {
             }
         };
 
-        let pair =
-            Self { raw, end, posted: Mutex::default(), withheld: Arc::default(), completions, domain, id };
+        let pair = Self {
+            raw,
+            end,
+            ece_options: OnceLock::new(),
+            posted: Mutex::default(),
+            withheld: Arc::default(),
+            completions,
+            domain,
+            id,
+        };
         if end == ConnectionEnd::Connecting {
             // A queue pair accepts buffers for messages only from this state on.
             pair.enter_state(qp_state::IBV_QPS_INIT)?;
@@ -236,6 +246,7 @@ impl QueuePair {
     pub(crate) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         // SAFETY: `as_ref` needs a valid pointer. The queue pair exists as long as `self`.
         let number = unsafe { self.raw.as_ref() }.qp_num;
+        self.ece().offer();
         self.id.connect(number, private_data)
     }
 
@@ -244,11 +255,24 @@ impl QueuePair {
     ///
     /// *Source*: rdma_init_qp_attr(3), rdma_establish(3).
     pub(crate) fn establish(&self) -> Result<(), VerbsError> {
+        let has_ece = self.ece().adopt();
         // The first state is entered again, because the response may have changed its attributes.
         for state in [qp_state::IBV_QPS_INIT, qp_state::IBV_QPS_RTR, qp_state::IBV_QPS_RTS] {
             self.enter_state(state)?;
         }
+        if has_ece && let Some(chosen) = self.ece().query() {
+            self.ece_options.get_or_init(|| chosen.options);
+        }
         self.id.establish()
+    }
+
+    fn ece(&self) -> Negotiation<'_> {
+        Negotiation { id: &self.id, pair: &self.raw }
+    }
+
+    /// Returns the vendor's options that [`Self::establish`] has agreed on with the peer; zero for none.
+    pub(crate) fn ece_options(&self) -> u32 {
+        self.ece_options.get().copied().unwrap_or(0)
     }
 
     /// Verifies that the driver has closed this queue pair to the peer's reads and writes. `irdma` and older versions of

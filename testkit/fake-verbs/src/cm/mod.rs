@@ -2,8 +2,12 @@
 //!
 //! *Source*: the manual pages of rdma-core, and `drivers/infiniband/core/cma.c` of the kernel.
 
+mod ece;
+mod removal;
+
 use std::collections::VecDeque;
 use std::ffi::{c_int, c_void};
+use std::fs::File;
 use std::mem::zeroed;
 use std::net::SocketAddr;
 use std::ptr::{self, null_mut};
@@ -39,7 +43,10 @@ pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_cha
         return fail_with_null(libc::ENODEV);
     }
     let Some(notifier) = Notifier::open() else { return null_mut() };
+    let Ok(manager_file) = File::open(HOST.connection_manager_file()) else { return null_mut() };
+    removal::watch();
     let channel = unsafe { allocate::<sys::rdma_event_channel>() };
+    Library::lock().manager_files.insert(ptr::from_mut(channel).addr(), manager_file);
     channel.fd = notifier.descriptor();
     Library::lock().event_channels.insert(ptr::from_mut(channel).addr(), notifier);
     channel
@@ -49,6 +56,7 @@ pub unsafe extern "C" fn rdma_create_event_channel() -> *mut sys::rdma_event_cha
 pub extern "C" fn rdma_destroy_event_channel(channel: Handle) {
     let mut library = Library::lock();
     let notifier = library.event_channels.remove(&channel).expect("the event channel exists");
+    library.manager_files.remove(&channel);
     // The caller has not taken these requests from the channel, so it cannot destroy their ids itself.
     for request in notifier.items.iter().filter(|item| item.kind == event::RDMA_CM_EVENT_CONNECT_REQUEST) {
         library.ids.remove(&request.id);
@@ -142,7 +150,9 @@ fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
     if nic.is_none() && !address.ip().is_unspecified() {
         return Err(libc::ENODEV);
     }
-    if nic.is_some_and(|nic| nic_at(nic).refusals.contains(&Refusal::Open)) {
+    // The count is read first, so that a removal cannot pass between the two checks.
+    let removal_count = nic.map_or(0, |nic| HOST.removal_count(nic_at(nic)));
+    if nic.map(nic_at).is_some_and(|nic| nic.refusals.contains(&Refusal::Open) || !HOST.is_present(nic)) {
         return Err(libc::ENODEV);
     }
 
@@ -152,6 +162,7 @@ fn bind(handle: Handle, address: SocketAddr) -> Result<(), c_int> {
         return Err(libc::EINVAL);
     }
     id.nic = nic;
+    id.removal_count = removal_count;
     id.local = Some(address);
     publish_addresses(handle, id);
     Ok(())
@@ -340,7 +351,7 @@ pub unsafe extern "C" fn rdma_connect(handle: Handle, parameters: *const sys::rd
     };
     // The peer's kernel reads an IP version from the second byte, and then finds no listener for that address.
     let is_misread = to.is_ipv6() && matches!(private_data[1] >> 4, 4 | 6);
-    let request = ConnectionRequest { from, to, class: id.class, private_data };
+    let request = ConnectionRequest { from, to, class: id.class, ece: id.local_ece, private_data };
     id.outgoing = if is_misread { None } else { wire::connect(handle, cable, request) };
     if id.outgoing.is_none() {
         library.report(handle, event::RDMA_CM_EVENT_REJECTED, 0, vec![0; REJECT_BYTES]);
@@ -373,7 +384,8 @@ pub unsafe extern "C" fn rdma_accept(handle: Handle, parameters: *const sys::rdm
     let parameters = unsafe { &*parameters };
     let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, ACCEPT_BYTES) };
     let Some(private_data) = private_data else { return fail(libc::EINVAL) };
-    answer_request(handle, Packet::Accept(private_data))
+    let options = ece::respond(&mut Library::lock(), handle);
+    answer_request(handle, Packet::Accept(private_data, options))
 }
 
 #[unsafe(no_mangle)]

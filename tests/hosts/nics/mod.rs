@@ -1,5 +1,8 @@
 //! The NICs, registrations and queue pairs that workers and nodes use while nothing fails.
 
+mod changes;
+mod ece;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -160,5 +163,5 @@ async fn copies_between_nodes_use_two_rails_and_the_service_level() {
     }
     let has_level = |activity| matches!(activity, NicActivity::Connected { service_level: 3, .. });
     assert_eq!(nics_of("node-2", has_level), nics_of("node-1", is_sending));
-    assert_eq!(nics_of("node-1", |activity| activity == NicActivity::QueuePairCreated).len(), 2);
+    assert_eq!(nics_of("node-1", |activity| matches!(activity, NicActivity::Connected { .. })).len(), 2);
 }
