@@ -56,7 +56,7 @@ pub struct RunOptions {
     pub checks: Vec<Check>,
     /// Number of nodes at the start. [`Check::Moves`] raises it to four.
     pub nodes: usize,
-    /// Folder in which [`Check::Linearizability`] stores its history, as `linear-SEED.jsonl`.
+    /// Folder in which [`Check::Linearizability`] stores its history, as `linear-SEED-TIME.jsonl`.
     pub history_folder: Option<PathBuf>,
 }
 

@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use v1::directory_client::DirectoryClient;
 use v1::propose_command_response::Result as Answer;
 
@@ -226,7 +226,7 @@ impl RecordingClient {
     }
 
     /// Proposes a command to one node, and classifies the answer. The command is certainly not applied only if the node is
-    /// not the leader, or if the request was never sent.
+    /// not the leader or lacks the group, as a cold node does, or if the request was never sent.
     async fn propose(&self, node: usize, group: GroupId, command: v1::Command) -> Attempt {
         match self.nodes.propose(node, group, command).await {
             Ok(Some(Answer::Applied(applied))) => {
@@ -242,7 +242,9 @@ impl RecordingClient {
                 Attempt::NotApplied { leader: self.nodes.position_of(&hint.leader_address) }
             }
             Ok(Some(Answer::Unknown(_)) | None) => Attempt::Unknown,
-            Err(status) if was_never_sent(&status) => Attempt::NotApplied { leader: None },
+            Err(status) if status.code() == Code::NotFound || was_never_sent(&status) => {
+                Attempt::NotApplied { leader: None }
+            }
             Err(_) => Attempt::Unknown,
         }
     }

@@ -161,10 +161,10 @@ impl Checker for LinearizabilityChecker {
     }
 }
 
-/// Writes a history to a file in `folder` that is named after its seed, and returns the path.
+/// Writes a history to a file in `folder` that is named after its seed and its start, and returns the path.
 fn store_history(history: &History, folder: &Path) -> anyhow::Result<PathBuf> {
     std::fs::create_dir_all(folder)?;
-    let file = folder.join(format!("linear-{}.jsonl", history.header.seed));
+    let file = folder.join(format!("linear-{}-{}.jsonl", history.header.seed, history.header.began_ms));
     history.write(&file)?;
     Ok(file)
 }
