@@ -77,11 +77,11 @@ release-python-package: release-programs
 	cp -r python/hearth "$(RELEASE_DIR)/python"
 	cp "$(RELEASE_DIR)/lib_hearth.so" "$(RELEASE_DIR)/python/hearth/_hearth.abi3.so"
 
-# Compares transfers from Python with those of Mooncake, which needs an environment of 8 GB.
+# Compares transfers from Rust and Python with their limits and with Mooncake, which needs an environment of 8 GB.
 bench-python: release-python-package peers-environment
 	@scripts/setup.sh mooncake
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(call python_path,$(RELEASE_DIR))" \
-		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py
+		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py $(FLAGS)
 
 # Counts the bytes of the stored ends of prompts on the sessions in TRACE.
 bench-ends: vllm-environment

@@ -4,7 +4,8 @@ import json
 import os
 import signal
 import subprocess
-from dataclasses import dataclass
+import time
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ class Transfer:
 
     wall_s: float
     cpu_s: float
-    """CPU time of the client and the storage node together."""
+    """CPU time of the client and the storage node together. That of Mooncake's master does not count."""
     wrong_blocks: int
 
 
@@ -77,16 +78,23 @@ class Mooncake:
         stored = self.client.call("fill", count=count, block_bytes=block_bytes)["stored"]
         assert stored == count, f"{stored} of {count} are stored"
 
-    def move(self, count: int, *, gets: bool) -> Transfer:
-        """Calls `batch_get_into` for `count` blocks if `gets` is true, and otherwise `batch_put_from`."""
+    def look_up(self) -> float:
+        """Returns the seconds of `batch_is_exist` for the stored blocks."""
+        return self.client.call("look_up")["wall_s"]
+
+    def get(self) -> Transfer:
+        """Calls `batch_get_into` for the stored blocks."""
+        return self._move(gets=True)
+
+    def put(self) -> Transfer:
+        """Calls `batch_put_from` for as many new blocks, and reads them back afterwards."""
+        return replace(self._move(gets=False), wrong_blocks=self.client.call("verify_puts")["wrong"])
+
+    def _move(self, *, gets: bool) -> Transfer:
         cpu_before_s = cpu_seconds(self.node.process.pid)
-        answer = self.client.call("transfer", first=0, end=count, gets=gets)
+        answer = self.client.call("transfer", gets=gets)
         node_cpu_s = cpu_seconds(self.node.process.pid) - cpu_before_s
         return Transfer(answer["wall_s"], node_cpu_s + answer["cpu_s"], answer["wrong"])
-
-    def check(self) -> int:
-        """Returns the number of wrong blocks among those of the last put."""
-        return self.client.call("verify_puts")["wrong"]
 
     def close(self) -> None:
         """Stops all processes."""
@@ -99,13 +107,5 @@ class Mooncake:
 
 def cpu_seconds(*processes: int) -> float:
     """Returns the CPU time of all threads of the given processes."""
-    total_ticks = 0
-    for process in processes:
-        stat = Path(f"/proc/{process}/stat").read_text()
-        # The second field is the name in parentheses, which may have spaces.
-        _, _, after_name = stat.rpartition(")")
-        fields = after_name.split()
-        user_ticks = int(fields[11])
-        system_ticks = int(fields[12])
-        total_ticks += user_ticks + system_ticks
-    return total_ticks / os.sysconf("SC_CLK_TCK")
+    # This is the clock that clock_getcpuclockid(3) returns on Linux.
+    return sum(time.clock_gettime(~process << 3 | 2) for process in processes)

@@ -72,9 +72,16 @@ class Worker:
                 stored_count += 1
         return {"stored": stored_count}
 
+    def look_up(self, request):
+        """Asks for all stored blocks in one call."""
+        began = time.perf_counter()
+        found = self.store.batch_is_exist(self.stored_names)
+        wall_s = time.perf_counter() - began
+        return {"wall_s": wall_s} if set(found) == {1} else {"error": f"the lookup returned {set(found)}"}
+
     def transfer(self, request):
         """Gets stored blocks, or puts new ones with the same bytes, in one call. Only this call is timed."""
-        keys = range(request["first"], request["end"])
+        keys = range(len(self.stored_names))
         sizes = [self.block_bytes] * len(keys)
         offsets = [self.block_bytes * index for index in range(len(keys))]
         addresses = [self.address + offset for offset in offsets]

@@ -1,142 +1,191 @@
-"""Measures puts and gets through a node, next to Mooncake's store and copies to and from shared memory.
+"""Measures lookups, gets and puts from Rust and from Python on each path, beside its limit and Mooncake's store.
 
     make bench-python
 
-The variable `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`. Without it, Mooncake is not
-measured. All systems move the same bytes in turns, and every block is compared. The results are medians. The CPU time
-is that of both ends, in seconds per GB.
+For each block size, `hearth-bench fabric` first measures the Rust client and the limits. Then the Python client and Mooncake
+take turns. Every call moves about 64 MiB, every node is full, and every block is compared. Rates are medians, and the CPU time is
+that of both ends. The variable `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`.
 """
 
+import argparse
+import json
 import os
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from multiprocessing import shared_memory
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import numpy as np
-from mooncake import Mooncake, cpu_seconds
+from mooncake import Mooncake, Transfer, cpu_seconds
 
 import hearth
-from hearth_testkit import Node, start_node
+from hearth_testkit import Certificates, Node, start_node
 
-BATCH = 64
-"""Blocks in one call."""
+BATCH_BYTES = 64 << 20
+NODE_BYTES = 1 << 30
 ROUNDS = 9
-SIZES = (1 << 20, 5 << 19)
-"""Sizes of a block: 1 MiB and 2.5 MiB."""
+ROUND_LOOKUPS = 10
+SIZES_KIB = (64, 256, 1_024, 10_240, 32_768)
+HEARTHD = Path(os.environ["HEARTHD"])
 
 
-@dataclass(frozen=True)
-class Sample:
-    """The cost of one call."""
+class HearthStore:
+    """A client and its node, with the methods of `Mooncake`."""
 
-    wall_s: float
-    cpu_s: float
+    def __init__(self, node: Node, socket_dir: str) -> None:
+        os.environ["HEARTH_SOCKET_DIR"] = socket_dir
+        self._client = hearth.Client(node.addr, deadline_ms=20_000, tls_dir=node.certificates and node.certificates.engine)
+        self._node_pid = node.pid
+        for _ in range(NODE_BYTES // BATCH_BYTES):
+            self.fill(BATCH_BYTES >> 20, 1 << 20)
 
+    def fill(self, count: int, block_bytes: int) -> None:
+        """Stores the blocks that gets and lookups use."""
+        self._blocks = np.random.default_rng(block_bytes).integers(0, 2**64, (count, block_bytes // 8), np.uint64)
+        self._received = np.zeros_like(self._blocks)
+        self._stored_keys = [os.urandom(32) for _ in range(count)]
+        assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
 
-class Times:
-    """Wall time and CPU time of each measured operation."""
+    def look_up(self) -> float:
+        """Returns the seconds of a lookup of the stored blocks."""
+        started = time.perf_counter()
+        prefix = self._client.lookup(self._stored_keys).prefix
+        wall_s = time.perf_counter() - started
+        assert prefix == len(self._stored_keys)
+        return wall_s
 
-    def __init__(self, batch_bytes: int) -> None:
-        self._batch_bytes = batch_bytes
-        self._samples: dict[str, list[Sample]] = {}
+    def get(self) -> Transfer:
+        """Gets the stored blocks."""
+        return self._get(self._stored_keys)
 
-    @contextmanager
-    def measure(self, name: str, processes: list[int]) -> Iterator[None]:
-        """Measures the duration of a `with` block, and the CPU time of the given processes during it."""
-        cpu_before_s = cpu_seconds(*processes)
-        began = time.perf_counter()
-        yield
-        wall_s = time.perf_counter() - began
-        self.record(name, wall_s, cpu_seconds(*processes) - cpu_before_s)
+    def put(self) -> Transfer:
+        """Puts new blocks, and reads them back afterwards."""
+        keys = [os.urandom(32) for _ in self._stored_keys]
+        wall_s, cpu_s = self._measure(lambda: self._client.put_from(keys, self._blocks))
+        return Transfer(wall_s, cpu_s, self._get(keys).wrong_blocks)
 
-    def record(self, name: str, wall_s: float, cpu_s: float) -> None:
-        """Records one call of the operation `name`."""
-        self._samples.setdefault(name, []).append(Sample(wall_s, cpu_s))
+    def _get(self, keys: list[bytes]) -> Transfer:
+        self._received[:] = 0
+        wall_s, cpu_s = self._measure(lambda: self._client.get_into(keys, self._received))
+        return Transfer(wall_s, cpu_s, int((self._received != self._blocks).any(axis=1).sum()))
 
-    def print(self) -> None:
-        """Prints the medians. The first round is left out, because it connects and touches new memory."""
-        block_mib = self._batch_bytes / BATCH / 2**20
-        for name, samples in self._samples.items():
-            wall_s = statistics.median(sample.wall_s for sample in samples[1:])
-            cpu_s = statistics.median(sample.cpu_s for sample in samples[1:])
-            gb_per_s = self._batch_bytes / wall_s / 1e9
-            cpu_s_per_gb = cpu_s / self._batch_bytes * 1e9
-            print(f"{block_mib:4.1f} MiB x {BATCH}  {name:32} {gb_per_s:5.2f} GB/s  {cpu_s_per_gb:5.2f} CPU s/GB")
-
-
-def measure(clients: dict[str, hearth.Client], node: Node, mooncake: Mooncake | None, block_bytes: int) -> int:
-    """Prints the throughput for blocks of one size. Returns the number of wrong or missing blocks."""
-    blocks = np.random.default_rng(block_bytes).integers(0, 255, (BATCH, block_bytes), np.uint8)
-    received = np.zeros_like(blocks)
-    shared = shared_memory.SharedMemory(create=True, size=blocks.nbytes)
-    shared_blocks = np.ndarray(blocks.shape, np.uint8, buffer=shared.buf)
-    times = Times(blocks.nbytes)
-    both_ends = [os.getpid(), node.pid]
-    wrong_blocks = 0
-    if mooncake:
-        mooncake.fill(BATCH, block_bytes)
-
-    for _ in range(ROUNDS):
-        for transport, client in clients.items():
-            keys = [os.urandom(32) for _ in range(BATCH)]
-            with times.measure(f"Hearth, {transport}, put_from", both_ends):
-                client.put_from(keys, blocks)
-            received[:] = 0
-            with times.measure(f"Hearth, {transport}, get_into", both_ends):
-                client.get_into(keys, received)
-            is_block_wrong = (received != blocks).any(axis=1)
-            wrong_blocks += int(is_block_wrong.sum())
-        if mooncake:
-            wrong_blocks += measure_mooncake(mooncake, times)
-        with times.measure("shared memory, copy in", [os.getpid()]):
-            np.copyto(shared_blocks, blocks)
-        with times.measure("shared memory, copy out", [os.getpid()]):
-            np.copyto(received, shared_blocks)
-
-    # The array must not outlive the memory that it refers to.
-    del shared_blocks
-    shared.close()
-    shared.unlink()
-    times.print()
-    return wrong_blocks
+    def _measure(self, call: Callable[[], object]) -> tuple[float, float]:
+        cpu_before_s = cpu_seconds(os.getpid(), self._node_pid)
+        started = time.perf_counter()
+        call()
+        return time.perf_counter() - started, cpu_seconds(os.getpid(), self._node_pid) - cpu_before_s
 
 
-def measure_mooncake(mooncake: Mooncake, times: Times) -> int:
-    """Measures one put and one get. Returns the number of wrong blocks."""
-    put = mooncake.move(BATCH, gets=False)
-    times.record("Mooncake, tcp, batch_put_from", put.wall_s, put.cpu_s)
-    get = mooncake.move(BATCH, gets=True)
-    times.record("Mooncake, tcp, batch_get_into", get.wall_s, get.cpu_s)
-    return put.wrong_blocks + get.wrong_blocks + mooncake.check()
+@dataclass
+class Samples:
+    """The calls of one system with one block size."""
+
+    lookups_s: list[float] = field(default_factory=list)
+    gets: list[Transfer] = field(default_factory=list)
+    puts: list[Transfer] = field(default_factory=list)
+
+    def add_round(self, store: HearthStore | Mooncake) -> None:
+        self.lookups_s += [store.look_up() for _ in range(ROUND_LOOKUPS)]
+        self.gets.append(store.get())
+        self.puts.append(store.put())
+
+    def summarize(self, batch_bytes: int) -> dict[str, Any]:
+        """Returns the results in the format of `hearth-bench fabric`."""
+        summary: dict[str, Any] = {"lookup_us": statistics.median(self.lookups_s) * 1e6}
+        for operation, transfers in (("get", self.gets), ("put", self.puts)):
+            summary[operation] = {
+                "gb_per_s": batch_bytes / 1e9 / statistics.median(transfer.wall_s for transfer in transfers),
+                "gb_per_cpu_s": batch_bytes / 1e9 / statistics.mean(transfer.cpu_s for transfer in transfers),
+            }
+        summary["wrong_blocks"] = sum(transfer.wrong_blocks for transfer in self.gets + self.puts)
+        return summary
+
+
+@contextmanager
+def start_stores(folder: Path) -> Iterator[dict[str, HearthStore | Mooncake]]:
+    """Yields Mooncake, and a client for each path under the name that `hearth-bench fabric` gives that path."""
+    with ExitStack() as stack:
+        mooncake = Mooncake(Path(os.environ["MOONCAKE"]), folder)
+        stack.callback(mooncake.close)
+        stores: dict[str, HearthStore | Mooncake] = {"Mooncake": mooncake}
+        for suffix, certificates in (("", None), (" with TLS", Certificates(HEARTHD.with_name("hearth"), folder / "tls"))):
+            options = {"host_capacity": f"{NODE_BYTES >> 20}MiB", "nvme_capacity": "0", "flags": [f"--socket-dir={folder}"]}
+            node = start_node(HEARTHD, folder / f"node{suffix}", certificates=certificates, **options)
+            stack.callback(node.kill)
+            stores[f"shm{suffix}"] = HearthStore(node, str(folder))
+            stores[f"tcp{suffix}"] = HearthStore(node, "off")
+        yield stores
+
+
+def measure_rust(block_bytes: int, folder: Path) -> list[dict[str, Any]]:
+    """Returns the results of the Rust client and of the limit for each path. Fails if a block is wrong."""
+    report = folder / "fabric.json"
+    command = [HEARTHD.with_name("hearth-bench"), "fabric", f"--block-bytes={block_bytes}", f"--json={report}"]
+    command += [f"--batch-bytes={BATCH_BYTES}", f"--rounds={ROUNDS}"]
+    subprocess.run(command, env=os.environ | {"HEARTH_SOCKET_DIR": str(folder)}, check=True, stdout=subprocess.DEVNULL)
+    return json.loads(report.read_text())["detail"]["paths"]
+
+
+def measure_python(block_bytes: int, folder: Path) -> dict[str, dict[str, Any]]:
+    """Returns the results of the Python client for each path, and those of Mooncake."""
+    count = BATCH_BYTES // block_bytes
+    with start_stores(folder) as stores:
+        samples = {name: Samples() for name in stores}
+        for store in stores.values():
+            store.fill(count, block_bytes)
+            # The first round only connects and touches new memory.
+            Samples().add_round(store)
+        names = list(stores)
+        for _ in range(ROUNDS):
+            for name in names:
+                samples[name].add_round(stores[name])
+            names.reverse()
+    return {name: each.summarize(count * block_bytes) for name, each in samples.items()}
+
+
+def print_results(paths: list[dict[str, Any]], python: dict[str, dict[str, Any]]) -> None:
+    """Prints a line for each operation and path."""
+    mooncake = python["Mooncake"]
+    print(f"\nBlocks of {paths[0]['block_bytes'] >> 10} KiB: GB/s (share of the limit, ratio to Mooncake per CPU second)")
+    for operation in ("get", "put"):
+        print(f"{operation} {'Mooncake':13} {mooncake[operation]['gb_per_s']:5.2f}")
+        for path in paths:
+            line = f"{operation} {path['path']:13} limit {path['limit_gb_per_s']:5.2f}"
+            for language, result in (("Rust", path["hearth"]), ("Python", python[path["path"]])):
+                rate = result[operation]["gb_per_s"]
+                cpu_ratio = result[operation]["gb_per_cpu_s"] / mooncake[operation]["gb_per_cpu_s"]
+                line += f"   {language} {rate:5.2f} ({rate / path['limit_gb_per_s']:.2f}, {cpu_ratio:4.1f})"
+            print(line)
+
+    print(f"lookup of {paths[0]['batch_blocks']} keys in microseconds: Mooncake {mooncake['lookup_us']:.0f}")
+    for path in paths:
+        if path["path"].startswith("tcp"):
+            results = {"limit": path["limit"], "Rust": path["hearth"], "Python": python[path["path"]]}
+            print(
+                f"lookup {path['path']:13}",
+                *(f"{name} {result['lookup_us']:.0f}" for name, result in results.items()),
+                flush=True,
+            )
 
 
 def main() -> int:
     """Returns the exit status: 0 if every block was read as it was put."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("sizes", type=int, nargs="*", default=SIZES_KIB, help="block sizes in KiB")
     wrong_blocks = 0
-    with tempfile.TemporaryDirectory() as folder:
-        os.environ["HEARTH_SOCKET_DIR"] = folder
-        node = start_node(Path(os.environ["HEARTHD"]), Path(folder) / "node", host_capacity="1GiB", nvme_capacity="0")
-        mooncake = None
-        try:
-            if python := os.environ.get("MOONCAKE"):
-                mooncake = Mooncake(Path(python), Path(folder))
-            clients = {}
-            for transport in ("shm", "tcp"):
-                os.environ["HEARTH_SOCKET_DIR"] = folder if transport == "shm" else "off"
-                clients[transport] = hearth.Client(node.addr, deadline_ms=20_000)
-            for block_bytes in SIZES:
-                wrong_blocks += measure(clients, node, mooncake, block_bytes)
-        finally:
-            node.kill()
-            if mooncake:
-                mooncake.close()
-    print(f"{wrong_blocks} blocks were wrong or missing")
+    for size_kib in parser.parse_args().sizes:
+        with tempfile.TemporaryDirectory() as folder:
+            paths = measure_rust(size_kib << 10, Path(folder))
+            python = measure_python(size_kib << 10, Path(folder))
+        print_results(paths, python)
+        wrong_blocks += sum(result["wrong_blocks"] for result in python.values())
+    print(f"\n{wrong_blocks} blocks were wrong or missing")
     return 1 if wrong_blocks else 0
 
 

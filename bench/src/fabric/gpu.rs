@@ -24,8 +24,8 @@ use hearth_harness::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_proto::{Incarnation, Urgency};
 use hearth_workload::{Figure, Goal};
 
-use super::FabricResults;
 use super::transports::TestBlocks;
+use super::{FabricResults, RATE_GOAL};
 use crate::measure::{Stopwatch, TransferSample, percentile};
 
 /// A segment of one rank of Llama-70B: 80 layers with 16 pages of 8 KiB.
@@ -38,8 +38,6 @@ const SEGMENTS: usize = 12;
 const ROUND_BYTES: usize = SEGMENTS * SEGMENT_BYTES;
 /// Timeout of a connection, and of all transfers of one round. It only ends a benchmark that hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Goal for the rate of a path, as a share of the physical limit.
-const RATE_GOAL: f64 = 0.8;
 /// Goal for the CPU time of local loads, relative to that of `memcpy`.
 const LOAD_CPU_GOAL: f64 = 1.25;
 /// Goal for the CPU time of local saves, as a share of that of the portable path.
@@ -69,8 +67,6 @@ struct GpuBench {
     fake_cuda: Option<FakeCuda>,
     /// Buffers of the portable path, which PyTorch would copy to the GPU.
     host_buffers: Vec<BlockBuf>,
-    /// Number of rounds so far. It gives the blocks of each round new keys.
-    round_count: u64,
     wrong_blocks: u64,
 }
 
@@ -180,17 +176,7 @@ impl GpuBench {
         memory.check_pinned()?;
         let segments = lay_out_segments(&cache)?;
         let host_buffers = vec![BlockBuf::with_capacity(SEGMENT_BYTES); SEGMENTS];
-        Ok(Self {
-            gpu,
-            memory,
-            cache,
-            segments,
-            cluster,
-            fake_cuda,
-            host_buffers,
-            round_count: 0,
-            wrong_blocks: 0,
-        })
+        Ok(Self { gpu, memory, cache, segments, cluster, fake_cuda, host_buffers, wrong_blocks: 0 })
     }
 
     /// Connects to the node with the transport that `path` uses. Fails if this host lacks the path, and the caller then
@@ -292,8 +278,7 @@ impl GpuBench {
         connection: &Connection,
         memory: RoundMemory,
     ) -> anyhow::Result<LoadAndSave> {
-        self.round_count += 1;
-        let blocks = TestBlocks::new(900 + self.round_count, SEGMENTS, SEGMENT_BYTES);
+        let blocks = TestBlocks::new(SEGMENTS, SEGMENT_BYTES);
         let deadline = Instant::now() + TIMEOUT;
         let payloads: Vec<Bytes> = blocks.payloads(0..SEGMENTS).into_iter().map(Bytes::from).collect();
         let content = cache_content(&payloads);

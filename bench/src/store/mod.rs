@@ -36,7 +36,7 @@ pub(crate) struct StoreArgs {
     #[arg(long, default_value = "4GiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
     size: u64,
     /// Block size; can be repeated.
-    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "2560KiB"], value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "10MiB", "32MiB"], value_parser = hearth_proto::size::parse, value_name = "SIZE")]
     block_bytes: Vec<u64>,
     /// Transfers in flight; can be repeated [default: powers of 2 from 1 to 32].
     #[arg(long, value_name = "N")]

@@ -1,98 +1,81 @@
 //! Physical limits: a bare stream between two processes, and a copy within one.
 
+use std::hint::black_box;
 use std::ops::Range;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, ready};
 
-use super::hearth::xor_bytes;
 use super::tcp_peer::{TcpPeer, TcpPeerConnection};
 use super::{BlockTransport, TestBlocks};
 use crate::measure::{Stopwatch, TransferSample};
 
-/// Name of [`BareTcpStream`] in the results.
-pub(in crate::fabric) const BARE_STREAM: &str = "bare TCP stream";
-
-/// A bare TCP stream with one socket and reused buffers.
-pub(in crate::fabric) struct BareTcpStream {
+/// A bare TCP or TLS stream with one socket and reused buffers.
+pub(in crate::fabric) struct BareStream {
     connection: TcpPeerConnection,
     peer_process_id: u32,
     blocks: TestBlocks,
     buffers: Vec<Vec<u8>>,
-    /// Combination of all received bytes. Without it, the compiler could remove their reads.
-    xor: u64,
 }
 
-impl BareTcpStream {
+impl BareStream {
     pub(in crate::fabric) fn new(peer: &TcpPeer, blocks: TestBlocks) -> anyhow::Result<Self> {
         Ok(Self {
             connection: peer.connect()?,
             peer_process_id: peer.process_id(),
             blocks,
             buffers: Vec::new(),
-            xor: 0,
         })
     }
 
-    /// Receives as many bytes from the peer as the blocks `numbers` have, and returns the client's times for that. The
-    /// peer sends arbitrary bytes, so they are not verified.
-    fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
-        while self.buffers.len() < numbers.len() {
+    /// Receives as many bytes from the peer as `count` blocks have. The peer sends arbitrary bytes.
+    fn receive(&mut self, count: usize) -> anyhow::Result<TransferSample> {
+        while self.buffers.len() < count {
             self.buffers.push(vec![0; self.blocks.block_bytes]);
         }
-        let buffers = &mut self.buffers[..numbers.len()];
+        let buffers = &mut self.buffers[..count];
 
         let clock = Stopwatch::start();
         self.connection.get(buffers)?;
-        // The sample has 0 bytes, because the caller counts them.
-        let client_time = clock.stop(0);
+        let sample = clock.stop((count * self.blocks.block_bytes) as u64);
 
-        // The other systems read the received bytes to verify them, which affects the processor's caches. The bare stream
-        // reads them too, so that the comparison is fair.
+        // The other systems read the received bytes to verify them, which affects the processor's caches.
         for buffer in buffers {
-            self.xor ^= xor_bytes(buffer);
+            black_box(crc32fast::hash(buffer));
         }
-        Ok(client_time)
+        Ok(sample)
     }
 
-    /// Sends the payloads of the blocks `numbers` to the peer, and returns the client's times until the peer has received
-    /// them.
-    fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
-        let payloads = self.blocks.payloads(numbers);
+    /// Sends `payloads`, and waits until the peer has received them.
+    fn send(&mut self, payloads: &[Vec<u8>]) -> anyhow::Result<TransferSample> {
         let clock = Stopwatch::start();
-        self.connection.put(&payloads)?;
-        // The sample has 0 bytes, because the caller counts them.
-        Ok(clock.stop(0))
+        self.connection.put(payloads)?;
+        Ok(clock.stop(payloads.iter().map(|payload| payload.len() as u64).sum()))
     }
 }
 
-impl BlockTransport for BareTcpStream {
-    fn name(&self) -> &str {
-        BARE_STREAM
+impl BlockTransport for BareStream {
+    fn server_process_id(&self) -> Option<u32> {
+        Some(self.peer_process_id)
     }
 
-    fn server_process_ids(&self) -> Vec<u32> {
-        vec![self.peer_process_id]
+    /// The limit of a lookup is a round trip that carries its keys.
+    fn lookup(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
+        let keys = self.blocks.keys[numbers].iter().flat_map(|key| key.0).collect();
+        ready(self.send(&[keys])).boxed()
     }
 
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
-        async { self.receive(numbers) }.boxed()
+        ready(self.receive(numbers.len())).boxed()
     }
 
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
-        async { self.send(numbers).map(Some) }.boxed()
-    }
-
-    fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
-        async { Ok(()) }.boxed()
-    }
-
-    fn take_wrong_blocks(&mut self) -> u64 {
-        0
+    fn put(&mut self, count: usize) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
+        let payloads = self.blocks.payloads(0..count);
+        ready(self.send(&payloads)).boxed()
     }
 }
 
-/// Copies the same blocks within the memory of this process.
+/// Copies blocks within the memory of this process.
 pub(in crate::fabric) struct Memcpy {
     memory: Vec<Vec<u8>>,
     blocks: TestBlocks,
@@ -105,8 +88,7 @@ impl Memcpy {
         Self { memory: blocks.payloads(0..blocks.count()), blocks, buffers: Vec::new(), wrong_blocks: 0 }
     }
 
-    /// Copies the blocks `numbers` into reused buffers, and returns the times for that. Afterwards verifies the copies,
-    /// and counts the wrong ones in `wrong_blocks`.
+    /// Copies the blocks `numbers` into reused buffers. Afterwards verifies the copies, and counts the wrong ones.
     fn copy(&mut self, numbers: Range<usize>) -> TransferSample {
         while self.buffers.len() < numbers.len() {
             self.buffers.push(vec![0; self.blocks.block_bytes]);
@@ -116,40 +98,36 @@ impl Memcpy {
         for (to, from) in self.buffers.iter_mut().zip(&self.memory[numbers.clone()]) {
             to.copy_from_slice(from);
         }
-        // The sample has 0 bytes, because the caller counts them.
-        let client_time = clock.stop(0);
+        let sample = clock.stop((numbers.len() * self.blocks.block_bytes) as u64);
 
         for (number, buffer) in numbers.zip(&self.buffers) {
             if !self.blocks.is_correct(number, buffer) {
                 self.wrong_blocks += 1;
             }
         }
-        client_time
+        sample
     }
 }
 
 impl BlockTransport for Memcpy {
-    fn name(&self) -> &str {
-        "memcpy"
+    fn server_process_id(&self) -> Option<u32> {
+        None
     }
 
-    fn server_process_ids(&self) -> Vec<u32> {
-        Vec::new()
+    /// A copy needs no lookup.
+    fn lookup(&mut self, _: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
+        ready(Ok(TransferSample::default())).boxed()
     }
 
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
-        async { Ok(self.copy(numbers)) }.boxed()
+        ready(Ok(self.copy(numbers))).boxed()
     }
 
-    fn put(&mut self, _: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
-        async { Ok(None) }.boxed()
+    fn put(&mut self, count: usize) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
+        self.get(0..count)
     }
 
-    fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
-        async { Ok(()) }.boxed()
-    }
-
-    fn take_wrong_blocks(&mut self) -> u64 {
-        std::mem::take(&mut self.wrong_blocks)
+    fn wrong_blocks(&self) -> u64 {
+        self.wrong_blocks
     }
 }

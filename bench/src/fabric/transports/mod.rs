@@ -5,6 +5,7 @@ pub(super) mod limits;
 pub(crate) mod tcp_peer;
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::BoxFuture;
 use hearth_harness::blocks::chain;
@@ -21,9 +22,10 @@ pub(super) struct TestBlocks {
 }
 
 impl TestBlocks {
-    /// Creates blocks whose keys differ from those of all other seeds.
-    pub(super) fn new(seed: u64, count: usize, block_bytes: usize) -> Self {
-        Self { keys: chain(0xFAB0 + seed, count).keys().to_vec(), block_bytes }
+    /// Creates blocks whose keys this process has not used before.
+    pub(super) fn new(count: usize, block_bytes: usize) -> Self {
+        static NEXT_SEED: AtomicU64 = AtomicU64::new(0);
+        Self { keys: chain(NEXT_SEED.fetch_add(1, Ordering::Relaxed), count).keys().to_vec(), block_bytes }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -32,6 +34,15 @@ impl TestBlocks {
 
     pub(super) fn key(&self, number: usize) -> BlockKey {
         self.keys[number]
+    }
+
+    /// Returns the blocks `numbers`, which are then numbered from zero.
+    fn slice(&self, numbers: Range<usize>) -> Self {
+        Self { keys: self.keys[numbers].to_vec(), block_bytes: self.block_bytes }
+    }
+
+    fn total_bytes(&self) -> u64 {
+        (self.count() * self.block_bytes) as u64
     }
 
     /// Generates the contents of the blocks `numbers`.
@@ -51,36 +62,29 @@ impl TestBlocks {
     }
 }
 
-/// One of the two sets of [`TestBlocks`] that a system is measured with.
-#[derive(Clone, Copy)]
-enum BlockSet {
-    /// The blocks that are stored before the measurement, and that gets read.
-    Stored,
-    /// The blocks that puts add. They are read only to verify them.
-    New,
-}
-
 /// A system that stores blocks and returns them.
 ///
 /// The returned times are those of the client, without preparation and verification.
 pub(super) trait BlockTransport {
-    fn name(&self) -> &str;
+    /// Returns the process whose CPU time counts in addition to that of the client.
+    fn server_process_id(&self) -> Option<u32>;
 
-    /// Returns the processes whose processor time counts in addition to that of the client.
-    fn server_process_ids(&self) -> Vec<u32>;
+    /// Finds the stored blocks `numbers` in one call.
+    fn lookup(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>>;
 
-    /// Gets the stored blocks `numbers`, all at the same time, and returns the times for that. The sample has no bytes,
-    /// because the caller counts them.
+    /// Gets the stored blocks `numbers` in one call.
     fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>>;
 
-    /// Puts the new blocks `numbers`, all at the same time, and returns the times for that in a sample without bytes.
-    /// Returns `None` if the system does not support puts.
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>>;
+    /// Puts `count` new blocks in one call.
+    fn put(&mut self, count: usize) -> BoxFuture<'_, anyhow::Result<TransferSample>>;
 
-    /// Reads back and verifies the blocks that were put since the last call, and removes them so that they can be put
-    /// again. Wrong blocks are no error: `take_wrong_blocks` returns their number.
-    fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>>;
+    /// Reads back and verifies the blocks that were put since the last call.
+    fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(async { Ok(()) })
+    }
 
-    /// Returns the number of blocks with wrong bytes since the last call.
-    fn take_wrong_blocks(&mut self) -> u64;
+    /// Returns the number of blocks that were received with wrong bytes.
+    fn wrong_blocks(&self) -> u64 {
+        0
+    }
 }

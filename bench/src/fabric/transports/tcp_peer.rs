@@ -1,11 +1,14 @@
-//! The physical limit for TCP: a process that only writes to a socket or reads from it.
+//! The physical limit for TCP: a process that only writes to a socket or reads from it, with or without TLS.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context;
 use clap::Args;
+use hearth_client::Tls;
+use rustls::{Connection, StreamOwned};
 
 /// Bytes that are passed to the kernel in one call.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -18,6 +21,23 @@ pub(crate) struct TcpPeerArgs {
     /// processor's caches help neither system more.
     #[arg(long)]
     working_set_bytes: usize,
+    /// The certificates of a node, for a stream with TLS.
+    #[arg(long)]
+    tls_dir: Option<PathBuf>,
+}
+
+/// A socket, or a TLS connection over a socket.
+trait ByteStream: Read + Write + Send {}
+
+impl<S: Read + Write + Send> ByteStream for S {}
+
+fn open_stream(socket: TcpStream, tls: Option<Connection>) -> std::io::Result<Box<dyn ByteStream>> {
+    socket.set_nodelay(true)?;
+    Ok(match tls {
+        None => Box::new(socket),
+        Some(Connection::Client(client)) => Box::new(StreamOwned::new(client, socket)),
+        Some(Connection::Server(server)) => Box::new(StreamOwned::new(server, socket)),
+    })
 }
 
 /// Runs the peer process: prints its port, and then serves one connection after the other until it is killed.
@@ -26,14 +46,16 @@ pub(crate) struct TcpPeerArgs {
 /// has [`RECEIVE_FLAG`] set, the peer receives that many bytes instead, and acknowledges them with one byte.
 pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
     let mut memory: Vec<u8> = (0..args.working_set_bytes).map(|i| i as u8).collect();
+    let tls = args.tls_dir.as_deref().map(Tls::read).transpose()?;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     print_port(listener.local_addr()?.port())?;
 
     // The position in `memory` continues across requests, so that the transfers cycle through the whole working set.
     let mut offset = 0;
     loop {
-        let (mut stream, _) = listener.accept()?;
-        stream.set_nodelay(true)?;
+        let (socket, _) = listener.accept()?;
+        let mut stream =
+            open_stream(socket, tls.as_ref().map(|tls| tls.server_connection(None)).transpose()?)?;
         let mut request = [0; 8];
         while stream.read_exact(&mut request).is_ok() {
             let request = u64::from_le_bytes(request);
@@ -53,6 +75,7 @@ pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
             if is_receive {
                 stream.write_all(&[1])?;
             }
+            stream.flush()?;
         }
     }
 }
@@ -68,18 +91,21 @@ fn print_port(port: u16) -> std::io::Result<()> {
 pub(crate) struct TcpPeer {
     child: Child,
     port: u16,
+    tls: Option<Tls>,
 }
 
 /// A connection to the peer.
 pub(crate) struct TcpPeerConnection {
-    stream: TcpStream,
+    stream: Box<dyn ByteStream>,
 }
 
 impl TcpPeer {
     /// Starts this program again as the peer, and waits until the peer has printed its port.
-    pub(crate) fn start(working_set_bytes: usize) -> anyhow::Result<Self> {
+    pub(crate) fn start(working_set_bytes: usize, tls_dir: Option<&Path>) -> anyhow::Result<Self> {
+        let tls = tls_dir.map(Tls::read).transpose()?;
         let mut child = Command::new(std::env::current_exe()?)
             .args(["tcp-peer", "--working-set-bytes", &working_set_bytes.to_string()])
+            .args(tls_dir.map(|dir| format!("--tls-dir={}", dir.display())))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -89,7 +115,7 @@ impl TcpPeer {
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
         let port = line.trim().parse().context("the peer does not print its port")?;
-        Ok(Self { child, port })
+        Ok(Self { child, port, tls })
     }
 
     pub(crate) fn process_id(&self) -> u32 {
@@ -97,8 +123,8 @@ impl TcpPeer {
     }
 
     pub(crate) fn connect(&self) -> anyhow::Result<TcpPeerConnection> {
-        let stream = TcpStream::connect(("127.0.0.1", self.port))?;
-        stream.set_nodelay(true)?;
+        let socket = TcpStream::connect(("127.0.0.1", self.port))?;
+        let stream = open_stream(socket, self.tls.as_ref().map(Tls::client_connection).transpose()?)?;
         Ok(TcpPeerConnection { stream })
     }
 }

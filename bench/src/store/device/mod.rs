@@ -20,6 +20,7 @@
 
 pub(super) mod fio;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -211,6 +212,16 @@ impl DeviceBench<'_> {
         (self.plan.put_bytes / self.block_bytes as u64).max(1)
     }
 
+    /// Returns the largest depth whose blocks fit into half of the arena, which is what the store may keep for reads.
+    fn depth_max(&self) -> usize {
+        (GET_ARENA_BYTES as usize / 2 / self.block_bytes).max(1)
+    }
+
+    /// Returns the depths of the plan, each limited to [`Self::depth_max`].
+    fn depths(&self) -> BTreeSet<usize> {
+        self.plan.depths.iter().map(|depth| self.depth_max().min(*depth)).collect()
+    }
+
     async fn open(&self, arena_bytes: u64) -> anyhow::Result<Store> {
         blocks::open(arena_bytes, NvmeConfig::one_file(self.dir, self.plan.file_bytes)).await
     }
@@ -246,9 +257,10 @@ impl DeviceBench<'_> {
         let shuffled_blocks = Arc::new(ShuffledBlocks::shuffled(stored_blocks));
         let round_time = self.plan.round_time;
         let warm_up_time = round_time.min(WARM_UP_TIME_MAX);
-        self.get_round(&store, &shuffled_blocks, WARM_UP_DEPTH, warm_up_time, results).await?;
+        self.get_round(&store, &shuffled_blocks, WARM_UP_DEPTH.min(self.depth_max()), warm_up_time, results)
+            .await?;
 
-        for &depth in &self.plan.depths {
+        for depth in self.depths() {
             let mut case = self.case(DeviceOperation::Get, depth);
             let fio_job = FioJob {
                 file_bytes: slab_bytes.min(self.plan.file_bytes),
@@ -311,7 +323,7 @@ impl DeviceBench<'_> {
         let arena_bytes = plan.put_bytes * 2 + GET_ARENA_BYTES;
         let store = self.open(arena_bytes).await?;
 
-        for &depth in &plan.depths {
+        for depth in self.depths() {
             let fio_job = self.fio_job(self.fio_file, depth, FioWork::WriteGroups(plan.round_time));
             let case = self.measure_put_case(&store, DeviceOperation::Put, depth, fio_job).await?;
             results.cases.push(case);
