@@ -90,9 +90,9 @@ pub use gpu::{
 };
 pub use hearth_proto::frame::{BlockStatus, CopyHead, TierBits};
 pub use rdma::{
-    DeviceNames, HostPorts, ListenError, ParseDevicesError, PortState, RdmaClass, RdmaDevices, RdmaListener,
-    RdmaRoute, RdmaRoutes, VerbsError, has_rdma_device, limit_rdma_addresses, measure_rdma_writes,
-    rdma_message_bytes_max, split_rdma_addresses,
+    DeviceNames, HostPorts, InvalidSelection, ListenError, ParseDevicesError, PortState, RdmaClass,
+    RdmaDevices, RdmaListener, RdmaRoute, RdmaRoutes, VerbsError, has_rdma_device, limit_rdma_addresses,
+    measure_rdma_writes, rdma_message_bytes_max, split_rdma_addresses,
 };
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
 pub use shm::{

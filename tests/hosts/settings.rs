@@ -1,7 +1,7 @@
 //! The settings that select devices and the class of packets, with valid and invalid values.
 
 use hearth_client::GpuPath;
-use hearth_fake_host::{HostKind, NicActivity, Refusal};
+use hearth_fake_host::{FakeFabric, HostKind, NicActivity, Refusal};
 
 use crate::faults::assert_one_warning;
 use crate::scenario::{SEED, Scenario, is_write_to_gpu};
@@ -44,6 +44,30 @@ async fn a_wrong_selection_is_reported_and_uses_no_nic() {
         worker.load_until(SEED, GpuPath::Tcp).await;
         assert_eq!(scenario.nics_of(worker.process_id(), |_| true), [""; 0], "{variable:?}");
         assert!(worker.warnings().iter().any(|warning| warning.contains(cause)), "{}", worker.log());
+    }
+}
+
+#[test]
+fn doctor_names_a_wrong_selection() {
+    let fabric = FakeFabric::default();
+    let host = fabric.add_host("node", HostKind::FlatVm.describe(1));
+    for (nccl_devices, node_devices, expected) in [
+        ("mlx5_1:1:0:0,", "mlx5_2", None),
+        ("mlx5_1;mlx5_2", "auto", Some("NCCL_IB_HCA=\"mlx5_1;mlx5_2\" is invalid")),
+        ("mlx4", "auto", Some("NCCL_IB_HCA names mlx4,")),
+        ("mlx5", "mlx5_1,mlx5_77", Some("--rdma-devices names mlx5_77,")),
+    ] {
+        let mut command = hearth_harness::hearth_command("127.0.0.1:1");
+        command.envs(host.environment()).env("NCCL_IB_HCA", nccl_devices);
+        command.args(["doctor", "--only=host", "--", "--nvme-capacity=0", "--rdma-devices", node_devices]);
+        let output =
+            command.arg("--data-dir").arg(host.root().join("data")).output().expect("the program starts");
+        let report = String::from_utf8(output.stdout).expect("text");
+
+        assert!(report.contains("active are mlx5_0"), "{report}");
+        let warnings: Vec<&str> = report.lines().filter(|line| line.starts_with("WARNING  rdma")).collect();
+        assert_eq!(warnings.len(), usize::from(expected.is_some()), "{report}");
+        assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{report}");
     }
 }
 

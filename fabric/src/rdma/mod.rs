@@ -27,7 +27,7 @@ pub use connect::{ListenError, RdmaListener};
 pub(crate) use device::RegisteredDevice;
 pub use routes::{RdmaRoute, RdmaRoutes};
 pub use source::{
-    DeviceNames, HostPorts, ParseDevicesError, PortState, RdmaDevices, limit_rdma_addresses,
-    split_rdma_addresses,
+    DeviceNames, HostPorts, InvalidSelection, ParseDevicesError, PortState, RdmaDevices,
+    limit_rdma_addresses, split_rdma_addresses,
 };
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

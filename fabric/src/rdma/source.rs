@@ -105,23 +105,44 @@ impl HostPorts {
 #[error("write `auto`, `off`, or device names or addresses with commas, such as mlx5_0,mlx5_1")]
 pub struct ParseDevicesError;
 
+/// The error for a variable, or a line in NCCL's files, that selects no [`RdmaDevices`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{variable}={text:?} is invalid")]
+pub struct InvalidSelection {
+    variable: &'static str,
+    text: String,
+}
+
 impl RdmaDevices {
-    /// Reads `HEARTH_RDMA`, or else NCCL's setting `NCCL_IB_HCA`. The default applies if neither is set. An invalid value turns
-    /// RDMA off, because blocks travel unencrypted, and must not reach a network that the operator has meant to leave out.
+    /// Returns the result of [`Self::try_from_environment`]. An invalid value turns RDMA off, because blocks travel unencrypted,
+    /// and must not reach a network that the operator has meant to leave out.
     pub fn from_environment() -> Self {
-        let own_text = std::env::var_os(RDMA_VARIABLE).unwrap_or_default().to_string_lossy().into_owned();
-        let (variable, parsed, text) = if own_text.trim().is_empty() {
-            let Some(text) = nccl::read_setting(NCCL_VARIABLE) else { return Self::Auto };
-            (NCCL_VARIABLE, DeviceNames::parse(&text, NameMatching::AsNccl).map(Self::Names), text)
-        } else {
-            (RDMA_VARIABLE, own_text.parse().ok(), own_text)
-        };
-        parsed.unwrap_or_else(|| {
-            warn_once(format!(
-                "blocks use TCP, because {variable}={text:?} is invalid; in {RDMA_VARIABLE}, {ParseDevicesError}"
-            ));
+        Self::try_from_environment().unwrap_or_else(|error| {
+            warn_once(format!("blocks use TCP, because {error}; in {RDMA_VARIABLE}, {ParseDevicesError}"));
             Self::Off
         })
+    }
+
+    /// Reads `HEARTH_RDMA`, or else NCCL's setting `NCCL_IB_HCA`. The default applies if neither is set.
+    ///
+    /// # Errors
+    /// The value is invalid.
+    pub fn try_from_environment() -> Result<Self, InvalidSelection> {
+        let text = std::env::var_os(RDMA_VARIABLE).unwrap_or_default().to_string_lossy().into_owned();
+        if !text.trim().is_empty() {
+            return text.parse().map_err(|_| InvalidSelection { variable: RDMA_VARIABLE, text });
+        }
+        let Some(text) = nccl::read_setting(NCCL_VARIABLE) else { return Ok(Self::Auto) };
+        let names = DeviceNames::parse(&text, NameMatching::AsNccl);
+        names.map(Self::Names).ok_or(InvalidSelection { variable: NCCL_VARIABLE, text })
+    }
+
+    /// Returns the device names in this selection that match no port of this host. It is empty on a host without ports.
+    pub fn unknown_names(&self) -> Vec<&str> {
+        match self {
+            Self::Names(names) => names.unknown_names(&RdmaPort::all()),
+            Self::Off | Self::Auto | Self::Addresses(_) => Vec::new(),
+        }
     }
 
     /// Returns the routes from the selected devices of this host to a node, the best first. `addresses` is the
@@ -291,23 +312,24 @@ impl DeviceNames {
         ports.iter().filter(|port| self.contains(port)).collect()
     }
 
-    /// Warns of each name that matches none of the ports, unless the host has no ports at all.
     fn warn_of_unknown_names(&self, ports: &[RdmaPort]) {
-        if ports.is_empty() {
-            return;
-        }
-        for name in &self.names {
-            if ports.iter().any(|port| self.matches(name, port)) {
-                continue;
-            }
+        for name in self.unknown_names(ports) {
             let host_devices: Vec<&str> = ports.iter().map(|port| port.device_name.as_str()).collect();
             warn_once(format!(
-                "this host has no RDMA device {}; choose among {} in {RDMA_VARIABLE}, \
+                "this host has no RDMA device {name}; choose among {} in {RDMA_VARIABLE}, \
                  {NCCL_VARIABLE} or --rdma-devices",
-                name.device,
                 host_devices.join(", ")
             ));
         }
+    }
+
+    /// Returns the names that match none of the ports, unless there are no ports at all.
+    fn unknown_names(&self, ports: &[RdmaPort]) -> Vec<&str> {
+        if ports.is_empty() {
+            return Vec::new();
+        }
+        let unknown = self.names.iter().filter(|name| !ports.iter().any(|port| self.matches(name, port)));
+        unknown.map(|name| name.device.as_str()).collect()
     }
 
     /// Whether any of the names matches a port.

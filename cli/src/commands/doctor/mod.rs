@@ -164,11 +164,13 @@ impl Examination {
         }
     }
 
-    /// Checks that the node can listen on its RDMA addresses.
+    /// Checks that the node can listen on its RDMA addresses, and that the selected devices exist.
     async fn check_rdma(&mut self, config: &Arc<Config>) {
         if let Some(rdma) = self.gather_with_config("rdma", config, RdmaFacts::read).await {
             self.findings.push(rdma.finding());
         }
+        let warnings = self.gather_with_config("rdma", config, rdma::check_selections).await;
+        self.findings.extend(warnings.into_iter().flatten());
     }
 
     /// Adds the results of the self-tests of the engines that run on this host.

@@ -5,7 +5,7 @@
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use hearth_fabric::{RdmaListener, VerbsError};
+use hearth_fabric::{RdmaDevices, RdmaListener, VerbsError};
 use hearth_server::config::{Config, RdmaUnused};
 
 use super::finding::{Finding, list};
@@ -127,6 +127,27 @@ impl RdmaPort {
         }
         text
     }
+}
+
+/// Checks the node's selection of devices, and the selection that an engine would read from this environment and from NCCL's
+/// files.
+pub(super) fn check_selections(config: &Config) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(unknown_names_warning(&config.rdma_devices, "--rdma-devices"));
+    match RdmaDevices::try_from_environment() {
+        Ok(devices) => findings.extend(unknown_names_warning(&devices, "HEARTH_RDMA or NCCL_IB_HCA")),
+        Err(error) => findings.push(Finding::warning(
+            "rdma",
+            format!("{error}, so engines with this setting use TCP"),
+            "separate the names with commas, as in mlx5_0,mlx5_1, or set HEARTH_RDMA=auto",
+        )),
+    }
+    findings
+}
+
+fn unknown_names_warning(devices: &RdmaDevices, setting: &str) -> Option<Finding> {
+    let names = list(devices.unknown_names().into_iter().map(str::to_owned))?;
+    let message = format!("{setting} names {names}, which this host does not have");
+    Some(Finding::warning("rdma", message, "use the names and ports that `rdma link` shows"))
 }
 
 /// Returns the warning for a problem that makes clients fall back to TCP.
