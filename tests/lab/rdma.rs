@@ -343,6 +343,17 @@ lab! {
         wait_rdma(&client, 1).await;
     }
 
+    async fn a_node_uses_a_device_that_appears_after_its_start() {
+        run_rdma_link(&["delete", "r3"]).await;
+        let cluster = start_at("10.9.0.2:7403").await;
+        let client = client_at(&cluster, &[[10, 9, 0, 1]]).await;
+        put_all(&client, &chain(1, BLOCKS), BLOCK, AckLevel::Host).await.expect("stored");
+        let transports = get(&client, 1).await.transports;
+        run_rdma_link(&["add", "r3", "type", "rxe", "netdev", "vd"]).await;
+        assert_eq!(transports, BTreeSet::from([TransportKind::Tcp]));
+        wait_rdma(&client, 1).await;
+    }
+
     async fn calls_use_tcp_while_the_cable_is_cut() {
         let cluster = start().await;
         let client = client(&cluster).await;

@@ -23,6 +23,8 @@ const HOST_VARIABLE: &str = "HEARTH_FAKE_HOST";
 const EVENTS_FILE: &str = "events.jsonl";
 const DESCRIPTION_FILE: &str = "host.json";
 const WRITE_FAULT_FILE: &str = "write-fault.json";
+/// Exists while the firmware of the NICs is stalled.
+const STALL_FILE: &str = "stalled";
 
 /// A network of fake hosts. Dropping it deletes their files.
 pub struct FakeFabric {
@@ -195,6 +197,26 @@ impl FakeHost {
     /// Returns the file that grows by a byte with each removal of a NIC.
     fn removals_file(&self, nic_name: &str) -> PathBuf {
         self.folder.join(format!("removals-{nic_name}"))
+    }
+
+    /// Blocks or resumes all calls that need the firmware of a NIC, such as the creation of a queue pair.
+    pub fn set_firmware_stalled(&self, is_stalled: bool) {
+        let file = self.folder.join(STALL_FILE);
+        let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
+        changed.expect("the temporary folder is writable");
+    }
+
+    /// Whether a call has had to wait since the firmware stalled.
+    pub fn has_stalled_call(&self) -> bool {
+        fs::metadata(self.folder.join(STALL_FILE)).is_ok_and(|file| file.len() > 0)
+    }
+
+    /// Blocks the calling thread while the firmware is stalled.
+    pub fn wait_for_firmware(&self) {
+        while let Ok(mut file) = File::options().write(true).open(self.folder.join(STALL_FILE)) {
+            file.write_all(b"x").expect("the temporary folder is writable");
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
     }
 
     /// Applies `fault` to all RDMA writes that arrive at this host from now on, also in running processes. `None` ends

@@ -28,6 +28,7 @@ pub unsafe extern "C" fn rdma_create_qp(
     domain: Handle,
     wanted: *const sys::ibv_qp_init_attr,
 ) -> c_int {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     let nic = *library.domains.get(&domain).expect("the protection domain exists");
     let id = library.id(handle);
@@ -47,6 +48,7 @@ pub unsafe extern "C" fn ibv_create_qp(
     domain: Handle,
     wanted: *const sys::ibv_qp_init_attr,
 ) -> *mut sys::ibv_qp {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     let nic = *library.domains.get(&domain).expect("the protection domain exists");
     let (raw, pair) = create(nic, domain, unsafe { &*wanted });
@@ -128,6 +130,7 @@ pub unsafe extern "C" fn ibv_modify_qp(
     attributes: *const sys::ibv_qp_attr,
     selected: c_int,
 ) -> c_int {
+    HOST.wait_for_firmware();
     let attributes = unsafe { &*attributes };
     let selected = selected.cast_unsigned();
     assert_ne!(selected & mask::IBV_QP_STATE.0, 0, "the fake needs the next state");
@@ -179,6 +182,7 @@ pub unsafe extern "C" fn ibv_query_qp(
 
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_destroy_qp(handle: Handle) {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     library.id(handle).pair.take().expect("a queue pair is destroyed that does not exist");
     library.record(handle, NicActivity::QueuePairDestroyed);
@@ -186,6 +190,7 @@ pub extern "C" fn rdma_destroy_qp(handle: Handle) {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ibv_destroy_qp(raw: *mut sys::ibv_qp) -> c_int {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     let pair = match unsafe { id_of(raw) } {
         0 => library.unconnected_pairs.remove(&raw.addr()),

@@ -186,6 +186,7 @@ pub unsafe extern "C" fn ibv_create_cq(
     channel: Handle,
     _: c_int,
 ) -> *mut sys::ibv_cq {
+    HOST.wait_for_firmware();
     let raw = unsafe { allocate::<sys::ibv_cq>() };
     raw.context = context;
     let queue = CompletionQueue {
@@ -200,6 +201,7 @@ pub unsafe extern "C" fn ibv_create_cq(
 
 #[unsafe(no_mangle)]
 pub extern "C" fn ibv_destroy_cq(queue: Handle) -> c_int {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     let has_pair = library.all_pairs().any(|pair| pair.send_queue == queue || pair.receive_queue == queue);
     assert!(!has_pair, "a completion queue is destroyed before its queue pair");

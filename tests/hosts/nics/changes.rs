@@ -1,15 +1,18 @@
-//! NICs that appear, vanish and return while a node runs.
+//! NICs that appear, hang, vanish and return while a node runs.
 
 use std::fs;
 use std::time::Duration;
 
 use hearth_client::GpuPath;
 use hearth_fake_host::{FakeFabric, FakeHost, HostKind, Refusal};
-use hearth_harness::{TIMEOUT, TlsNode};
+use hearth_harness::blocks::chain;
+use hearth_harness::{ClusterOptions, TIMEOUT, TestCluster, TlsNode};
+use hearth_proto::AckLevel;
 use tokio::time::{Instant, sleep};
 
 use crate::guide::{settings_of_guide, start_with_settings, tenant_worker, unused_rdma};
-use crate::scenario::{SEED, is_sending};
+use crate::scenario::{SEED, is_sending, node_on};
+use crate::worker::{BLOCK_BYTES, BLOCKS, Worker};
 
 /// Each check opens a connection with TLS.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -137,4 +140,30 @@ async fn a_nic_that_vanishes_every_second_is_named_and_leaks_nothing() {
     })
     .await;
     wait_for_addresses(&node, 8).await;
+}
+
+#[tokio::test]
+async fn a_node_with_one_thread_serves_tcp_while_the_firmware_of_its_nics_hangs() {
+    let fabric = FakeFabric::default();
+    let host = fabric.add_host("node", HostKind::RoceRails.describe(1));
+    let engine_host = fabric.add_host("engine", HostKind::RoceRails.describe(2));
+    let mut node = node_on(&host, &[]);
+    node.environment.push(("TOKIO_WORKER_THREADS".into(), "1".into()));
+    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
+    let cluster = TestCluster::start(options).await.expect("the node starts");
+    cluster.put_on(0, &chain(SEED, BLOCKS), BLOCK_BYTES, AckLevel::Host).await.expect("the chain is stored");
+    let mut bystander = Worker::start(&engine_host, 0, &cluster, &[("HEARTH_RDMA", "off")]);
+
+    host.set_firmware_stalled(true);
+    let mut worker = Worker::start(&engine_host, 3, &cluster, &[]);
+    worker.load_until(SEED, GpuPath::Tcp).await;
+    wait_until("the node accepts the connection", async || host.has_stalled_call()).await;
+    bystander.load(SEED).await;
+    host.set_firmware_stalled(false);
+    worker.load_until(SEED, GpuPath::GpuDirect).await;
+
+    host.set_firmware_stalled(true);
+    drop(worker);
+    wait_until("the node closes the connection", async || host.has_stalled_call()).await;
+    bystander.load(SEED).await;
 }

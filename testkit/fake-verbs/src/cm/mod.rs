@@ -107,6 +107,7 @@ pub unsafe extern "C" fn rdma_create_id(
 
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_destroy_id(handle: Handle) -> c_int {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     let id = library.ids.remove(&handle).expect("an id is destroyed that does not exist");
     assert!(id.pair.is_none(), "an id is destroyed before its queue pair");
@@ -381,6 +382,7 @@ pub extern "C" fn rdma_establish(handle: Handle) -> c_int {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn rdma_accept(handle: Handle, parameters: *const sys::rdma_conn_param) -> c_int {
+    HOST.wait_for_firmware();
     let parameters = unsafe { &*parameters };
     let private_data = unsafe { padded(parameters.private_data, parameters.private_data_len, ACCEPT_BYTES) };
     let Some(private_data) = private_data else { return fail(libc::EINVAL) };
@@ -411,6 +413,7 @@ fn answer_request(handle: Handle, answer: Packet) -> c_int {
 
 #[unsafe(no_mangle)]
 pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
+    HOST.wait_for_firmware();
     let mut library = Library::lock();
     // The library flushes only a queue pair that it has created itself.
     if !unsafe { (*raw_id(handle)).qp }.is_null() {
