@@ -1,6 +1,17 @@
 //! The copies and checksums of [`hearth_crc32`], counted as bytes that a CPU has touched.
 
+use std::cell::RefCell;
+
 use crate::drivers::counters::count_cpu_bytes;
+
+/// Payload bytes that one system call reads.
+pub(crate) const COPY_BUFFER_BYTES: usize = 256 << 10;
+
+thread_local! {
+    /// System calls read payloads into this buffer, from which [`copy`] takes them. Reading them into their destination and
+    /// computing the checksum there takes longer, because no cache holds that memory (ADR 20).
+    pub(crate) static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; COPY_BUFFER_BYTES].into());
+}
 
 /// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by the copied bytes.
 pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {

@@ -2,6 +2,8 @@
 
 use std::hint::black_box;
 
+use crate::copy_by_pieces;
+
 /// Bytes that one iteration copies and folds.
 const STEP_BYTES: usize = 128;
 const CACHE_LINE_BYTES: usize = 64;
@@ -30,7 +32,7 @@ const fn power(mut exponent: usize) -> i64 {
     (remainder.reverse_bits() as i64) << 1
 }
 
-/// Defines `copy` and `checksum` for processors with these features. They use `Lane`, `load`, `fold` and `words` of the
+/// Defines `copy` and `checksum` for processors with these features. They use `Lane`, `load`, `store`, `fold` and `words` of the
 /// surrounding module.
 ///
 /// One remainder in each lane stands for all bytes so far. Each step folds the remainders forward and adds its bytes.
@@ -41,19 +43,32 @@ macro_rules! copy {
         }
 
         /// Copies `from` to `to`, which has the same length, and returns `crc32` extended by these bytes.
+        ///
+        /// The stores bypass the caches. An ordinary store first reads its cache line from memory, which halves the rate.
         $(#[target_feature(enable = $feature)])+
         pub(crate) fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
-            let (steps, rest) = from.as_chunks::<STEP_BYTES>();
+            let head_len = to.len().min(to.as_ptr().addr().wrapping_neg() % CACHE_LINE_BYTES);
+            let (head, to) = to.split_at_mut(head_len);
+            let crc32 = copy_by_pieces(crc32, head, &from[..head_len]);
+
+            let (steps, rest) = from[head_len..].as_chunks::<STEP_BYTES>();
             let (targets, last_target) = to.as_chunks_mut::<STEP_BYTES>();
             last_target.copy_from_slice(rest);
 
             let mut remainders = None;
             for (target, step) in targets.iter_mut().zip(steps) {
                 prefetch(step);
-                *target = *step;
-                // Checksum the copy, not the source: another process may change the source between two reads.
-                remainders = Some(add_step(remainders, crc32, black_box(target)));
+                // The source is read once, because another process may change it between two reads.
+                let step = black_box(*step);
+                for (index, lane) in lanes(&step).into_iter().enumerate() {
+                    let address = target.as_mut_ptr().cast::<Lane>().wrapping_add(index);
+                    // SAFETY: `store` needs a writable and aligned lane, and a fence before any other access to it. The lane
+                    // is a part of `target`, which starts at a cache line, and the fence follows the loop.
+                    unsafe { store(address, lane) };
+                }
+                remainders = Some(add_step(remainders, crc32, &step));
             }
+            _mm_sfence();
             finish(remainders, crc32, last_target)
         }
 
@@ -145,12 +160,13 @@ macro_rules! copy {
 /// The implementation with vectors of 32 bytes.
 pub(super) mod wide {
     use std::arch::x86_64::{
-        __m256i, _MM_HINT_T0, _mm_prefetch, _mm256_clmulepi64_epi128, _mm256_extract_epi64,
-        _mm256_set_epi64x, _mm256_xor_si256,
+        __m256i, _MM_HINT_T0, _mm_prefetch, _mm_sfence, _mm256_clmulepi64_epi128, _mm256_extract_epi64,
+        _mm256_set_epi64x, _mm256_stream_si256 as store, _mm256_xor_si256,
     };
 
     use super::{
         CACHE_LINE_BYTES, FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box,
+        copy_by_pieces,
     };
 
     type Lane = __m256i;
@@ -197,11 +213,12 @@ pub(super) mod wide {
 pub(super) mod narrow {
     use std::arch::x86_64::{
         __m128i, _MM_HINT_T0, _mm_clmulepi64_si128, _mm_extract_epi64, _mm_prefetch, _mm_set_epi64x,
-        _mm_xor_si128,
+        _mm_sfence, _mm_stream_si128 as store, _mm_xor_si128,
     };
 
     use super::{
         CACHE_LINE_BYTES, FOLD_FACTOR_HIGH, FOLD_FACTOR_LOW, PREFETCH_DISTANCE_BYTES, STEP_BYTES, black_box,
+        copy_by_pieces,
     };
 
     type Lane = __m128i;

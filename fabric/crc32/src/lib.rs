@@ -14,10 +14,18 @@
 /// caches.
 const PIECE_BYTES: usize = 16 << 10;
 
+/// Length from which a copy bypasses the caches. It ends with a fence, which takes longer than a shorter copy saves.
+const BYPASS_BYTES_MIN: usize = 4 << 10;
+
 /// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by the copied bytes. Pass
 /// zero as `crc32` for the first bytes of a block.
+///
+/// The copy may be in no cache afterwards. Its next reader is usually a GPU, a NIC or a drive.
 pub fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     assert_eq!(to.len(), from.len(), "the source and the destination of a copy have the same length");
+    if to.len() < BYPASS_BYTES_MIN {
+        return copy_by_pieces(crc32, to, from);
+    }
     #[cfg(target_arch = "x86_64")]
     if folding::wide::is_supported() {
         // SAFETY: `copy` needs the processor features that it was compiled for. `is_supported` has checked them.
@@ -71,6 +79,7 @@ mod tests {
         fn every_implementation_copies_and_checksums(
             from in proptest::collection::vec(any::<u8>(), 0..3 * PIECE_BYTES),
             skip in 0_usize..64,
+            target_offset in 0_usize..128,
         ) {
             let (before, from) = from.split_at(skip.min(from.len()));
             let mut whole = crc32fast::Hasher::new();
@@ -87,9 +96,11 @@ mod tests {
                 implementations.push(|crc32, to, from| unsafe { folding::narrow::copy(crc32, to, from) });
             }
             for copy in implementations {
-                let mut to = vec![0; from.len()];
-                prop_assert_eq!(copy(crc32fast::hash(before), &mut to, from), whole);
-                prop_assert_eq!(&to[..], from);
+                let margin = vec![0; target_offset];
+                let mut memory = vec![0; from.len() + 2 * target_offset];
+                let to = &mut memory[target_offset..][..from.len()];
+                prop_assert_eq!(copy(crc32fast::hash(before), to, from), whole);
+                prop_assert_eq!(memory, [&margin, from, &margin].concat());
             }
         }
     }

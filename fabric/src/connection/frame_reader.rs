@@ -1,6 +1,5 @@
 //! Reads frames: headers and bodies through a small buffer, payloads through memory that stays in the near caches.
 
-use std::cell::RefCell;
 use std::io::{self, IoSliceMut};
 use std::iter;
 use std::ops::Range;
@@ -12,23 +11,13 @@ use hearth_proto::limits::{FRAME_HEADER_BYTES, YIELD_BYTES};
 use super::error::ConnectionError;
 use super::io::ReadHalf;
 use super::timeouts::transfer_time_max;
-use crate::copy_crc32;
+use crate::copy_crc32::{self, COPY_BUFFER, COPY_BUFFER_BYTES};
 use crate::session::IncomingBlock;
 
 /// Bytes that a connection reads ahead of the current frame.
 const READ_AHEAD_BYTES: usize = 16 << 10;
 
 const _: () = assert!(FRAME_HEADER_BYTES < READ_AHEAD_BYTES);
-
-/// Payload bytes that one system call reads.
-const COPY_BUFFER_BYTES: usize = 256 << 10;
-
-thread_local! {
-    /// Payloads are read into this buffer and copied from there while their checksum is computed. Reading them into the
-    /// caller's buffer and computing the checksum there takes longer, because no cache holds that memory
-    /// (ADR 20).
-    static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; COPY_BUFFER_BYTES].into());
-}
 
 /// The reading half of a connection.
 pub(super) struct FrameReader<I> {

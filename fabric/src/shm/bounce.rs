@@ -60,7 +60,8 @@ pub(super) struct BounceSpace {
 impl BounceSpace {
     /// Copies the block, which has the length of this space.
     pub(super) fn fill(&self, block: &[u8]) {
-        self.bytes.lock().as_mut().copy_from_slice(block);
+        // The checksum is not needed, but this copy is faster than `memcpy`.
+        hearth_crc32::copy(0, self.bytes.lock().as_mut(), block);
     }
 }
 

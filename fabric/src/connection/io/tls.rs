@@ -19,6 +19,8 @@ use super::{ReadHalf, WriteHalf};
 
 /// Encrypted bytes that a TLS connection reads from its socket at once.
 const TLS_READ_BYTES: usize = 64 << 10;
+/// Bytes that a TLS connection encrypts for one write to its socket. Each write may wake the peer.
+const TLS_WRITE_BYTES: usize = 256 << 10;
 /// Interval at which a client verifies the node's certificate while it sends nothing.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -71,7 +73,8 @@ impl<I: ReadHalf, O: WriteHalf> MaybeTlsStream<I, O> {
     }
 
     /// Lets both halves share the state of a finished handshake. At the client's end, `node` is the node's certificate.
-    fn encrypted(input: I, output: O, connection: TlsConnection, node: Option<NodeCertificate>) -> Self {
+    fn encrypted(input: I, output: O, mut connection: TlsConnection, node: Option<NodeCertificate>) -> Self {
+        connection.set_buffer_limit(Some(TLS_WRITE_BYTES));
         let connection = Arc::new(Mutex::new(connection));
         let decryption = Decryption {
             connection: Arc::clone(&connection),

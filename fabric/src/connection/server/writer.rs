@@ -229,7 +229,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             }
 
             let next_timeout = self.next_timeout();
-            let accepts_commands = self.goodbye.is_none() && self.short_replies.len() < RESPONSE_QUEUE_MAX;
+            let accepts_commands = self.accepts_commands();
             tokio::select! {
                 written = self.batch.write(&self.output, self.stall), if !self.batch.is_empty() => {
                     written?;
@@ -239,7 +239,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
                     self.queue_reply(reply);
                 }
                 command = self.commands.recv(), if accepts_commands => match command {
-                    Some(command) => self.handle_command(command),
+                    Some(command) => self.handle_commands(command),
                     // The reader task has ended without a last command: the peer has disconnected.
                     None => return Ok(()),
                 },
@@ -284,6 +284,22 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
 
         let window_timeout = block.requested.deadline.min(self.window.stall_deadline(self.stall));
         [Some(window_timeout), lease_expiry, self.space_wait_end].into_iter().flatten().min()
+    }
+
+    fn accepts_commands(&self) -> bool {
+        self.goodbye.is_none() && self.short_replies.len() < RESPONSE_QUEUE_MAX
+    }
+
+    /// Handles `first` and the commands that wait behind it, so that their replies share one write and wake the client once.
+    fn handle_commands(&mut self, first: ServerCommand<S::Lease>) {
+        self.handle_command(first);
+        for _ in 0..self.commands.len() {
+            if self.accepts_commands()
+                && let Ok(command) = self.commands.try_recv()
+            {
+                self.handle_command(command);
+            }
+        }
     }
 
     fn handle_command(&mut self, command: ServerCommand<S::Lease>) {

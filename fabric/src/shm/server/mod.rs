@@ -19,7 +19,7 @@ use super::bounce::{BounceBuffer, BounceSpace};
 use super::client_socket::ClientSocket;
 use super::handshake;
 use super::mapping::{Mapping, check_sealed};
-use crate::copy_crc32;
+use crate::copy_crc32::{self, COPY_BUFFER, COPY_BUFFER_BYTES};
 
 /// Client staging memory that every node maps, for all clients together. The node reads any further staging memory with
 /// system calls.
@@ -145,8 +145,7 @@ impl ClientStaging {
     /// Any error of the system, and `UnexpectedEof` if the client has no such bytes.
     pub(crate) fn read(&self, offset: u64, target: &mut [u8]) -> io::Result<u32> {
         let Some(mapping) = self.mapping_within_quota() else {
-            self.read_by_system_calls(offset, target)?;
-            return Ok(hearth_crc32::checksum(0, target));
+            return COPY_BUFFER.with_borrow_mut(|buffer| self.read_through(buffer, offset, target));
         };
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
         let bytes = mapping.bytes(offset, target.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -161,7 +160,19 @@ impl ClientStaging {
         if share.is_some() { Some(mapping) } else { None }
     }
 
-    /// Fills `target` with the bytes at `offset`, without the mapping.
+    /// Implements [`Self::read`] without the mapping, in pieces that pass through `buffer`.
+    fn read_through(&self, buffer: &mut [u8], mut offset: u64, target: &mut [u8]) -> io::Result<u32> {
+        let mut crc32 = 0;
+        for piece in target.chunks_mut(COPY_BUFFER_BYTES) {
+            let bytes = &mut buffer[..piece.len()];
+            self.read_by_system_calls(offset, bytes)?;
+            crc32 = copy_crc32::copy(crc32, piece, bytes);
+            offset += piece.len() as u64;
+        }
+        Ok(crc32)
+    }
+
+    /// Fills `target` with the bytes at `offset`.
     fn read_by_system_calls(&self, mut offset: u64, mut target: &mut [u8]) -> io::Result<()> {
         while !target.is_empty() {
             match rustix::io::pread(&self.memory, &mut *target, offset) {
