@@ -354,6 +354,7 @@ impl Node {
 
         let source = Arc::new(StoreSource {
             is_disk_unlisted: false.into(),
+            next_batch_at: Instant::now().into(),
             store: self.store.clone(),
             cluster: self.cluster.clone(),
             pool: Arc::clone(&self.pool),

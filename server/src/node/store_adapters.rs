@@ -7,19 +7,23 @@ use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, PinTarget};
 use hearth_proto::router_nodes::EvictionRecord;
 use hearth_proto::{BlockDelta, BlockId, RemoteDurability, Tier, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
+use parking_lot::Mutex;
 
 use crate::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
 
 /// Interval at which an idle node checks whether its disks have begun or ceased to hang.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long changes accumulate after a batch that has emptied the store's queue. Each batch wakes several threads and costs
+/// a synced write to Raft's log, which takes more CPU time than storing a small block. Announcements hide this delay.
+const CHANGES_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.
@@ -31,6 +35,8 @@ pub(crate) struct StoreSource {
     pub(crate) pool: Arc<Pool>,
     /// Whether the reports leave out the blocks on disk. Engines then store them elsewhere, instead of waiting for them.
     pub(crate) is_disk_unlisted: AtomicBool,
+    /// The earliest time of the next batch of changes.
+    pub(crate) next_batch_at: Mutex<Instant>,
 }
 
 impl StoreSource {
@@ -40,6 +46,10 @@ impl StoreSource {
 
     /// Waits until the store has changes, or its disks have begun or ceased to hang.
     async fn wait_for_change(&self) {
+        let next_batch_at = *self.next_batch_at.lock();
+        if next_batch_at > Instant::now() {
+            tokio::time::sleep_until(next_batch_at.into()).await;
+        }
         while self.store.is_disk_hung() == self.is_disk_unlisted.load(Ordering::Relaxed) {
             if tokio::time::timeout(DISK_CHECK_INTERVAL, self.store.deltas_ready()).await.is_ok() {
                 return;
@@ -77,7 +87,10 @@ impl BlockSource for StoreSource {
         }
 
         match status {
-            hearth_store::DeltaStatus::Complete => DeltaStatus::Complete,
+            hearth_store::DeltaStatus::Complete => {
+                *self.next_batch_at.lock() = Instant::now() + CHANGES_INTERVAL;
+                DeltaStatus::Complete
+            }
             hearth_store::DeltaStatus::More => DeltaStatus::More,
             hearth_store::DeltaStatus::Overflowed => {
                 self.pool.record_lost_deltas();
