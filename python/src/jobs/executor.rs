@@ -13,6 +13,7 @@ use hearth_proto::AckLevel;
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use tokio::time::timeout_at;
 
+use super::checksums::add_checksums;
 use super::handle::{BlockOutcome, JobHandle, WRONG_SIZE};
 use super::load::GetTicket;
 use super::memory::{BlockMemory, PayloadLease, PayloadRelease, gpus_of, host_payload, payload_lease};
@@ -201,7 +202,7 @@ impl JobExecutor {
         options: PutJobOptions,
         until: Instant,
     ) -> Option<Vec<PutBlock>> {
-        let mut blocks = Vec::new();
+        let mut on_host = Vec::new();
         let mut on_gpus = Vec::new();
         let mut copies = Vec::new();
         for (index, memory) in batch {
@@ -210,9 +211,7 @@ impl JobExecutor {
             }
             match memory {
                 BlockMemory::Host(pieces) => {
-                    let payload = host_payload(pieces, &lease);
-                    let crc32 = crc32fast::hash(&payload);
-                    blocks.push(put_block(index, payload, crc32, options));
+                    on_host.push(put_block(index, host_payload(pieces, &lease), None, options))
                 }
                 BlockMemory::Gpu(gpu, list) => on_gpus.push(BlockOnGpu { index, gpu, list }),
                 BlockMemory::Snapshot(snapshot) => copies.push(BlockCopy { index, snapshot: Ok(snapshot) }),
@@ -220,13 +219,14 @@ impl JobExecutor {
         }
         // From here on, only the payloads hold the lease.
         drop(lease);
+        let mut blocks = timeout_at(until.into(), add_checksums(on_host)).await.ok()?;
 
         // All copies from GPUs are started before the first one is awaited.
         let new_copies = timeout_at(until.into(), self.start_copies(on_gpus)).await.ok()?;
         for copy in copies.into_iter().chain(new_copies) {
             let index = copy.index;
             match timeout_at(until.into(), copy.into_payload()).await {
-                Ok(Ok((payload, crc32))) => blocks.push(put_block(index, payload, crc32, options)),
+                Ok(Ok((payload, crc32))) => blocks.push(put_block(index, payload, Some(crc32), options)),
                 Ok(Err(error)) => {
                     tracing::warn!(%error, "cannot copy a block from its GPU");
                     job.set_outcome(index, Err(NotStoredReason::Failed.as_str()));
@@ -373,8 +373,8 @@ fn put_batches(memory: Vec<BlockMemory>) -> Vec<Vec<(usize, BlockMemory)>> {
     batches
 }
 
-fn put_block(index: usize, payload: Bytes, crc32: u32, options: PutJobOptions) -> PutBlock {
-    PutBlock { retention: options.retention, crc32: Some(crc32), ..PutBlock::new(index, payload) }
+fn put_block(index: usize, payload: Bytes, crc32: Option<u32>, options: PutJobOptions) -> PutBlock {
+    PutBlock { retention: options.retention, crc32, ..PutBlock::new(index, payload) }
 }
 
 /// Whether the result of a block shows that a node has responded to the get.

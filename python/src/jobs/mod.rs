@@ -10,8 +10,9 @@
 //! | `handle.rs` | state of a job, and queues of completed ones |
 //! | `load.rs` | gets that share a lookup and a limit of bytes in flight |
 //! | `executor.rs`, `runtime.rs` | execution on a set of threads per process |
-//! | `memory.rs` | the memory of blocks, on the host or on a GPU |
+//! | `memory.rs`, `checksums.rs` | the memory of blocks, on the host or on a GPU, and the checksums of a put |
 
+mod checksums;
 mod executor;
 mod handle;
 mod job_client;
