@@ -16,14 +16,14 @@ binaries="$(deploy/dist/compile.sh "$architecture")"
 tests="$(deploy/dist/cargo.sh "$architecture" test -p hearth-fabric --test gpu --no-run --message-format=json |
   sed -n 's/.*"name":"gpu".*"executable":"\([^"]*\)".*/\1/p')"
 mkdir -p "$folder/bundle/tests"
-cp "$binaries"/{hearthd,hearth-bench} "$folder/bundle"
+cp "$binaries"/{hearthd,hearth,hearth-bench} "$folder/bundle"
 cp "$tests" "$folder/bundle/gpu-tests"
 cp python/tests/{conftest,test_gpu}.py "$folder/bundle/tests"
 python3 -m pip --disable-pip-version-check --quiet install --no-compile --target "$folder/bundle/site" \
   "$(grep '^pytest==' python/tests/requirements.txt)"
 cp -r python/hearth testkit/python/hearth_testkit "$folder/bundle/site"
 cp "$binaries/lib_hearth.so" "$folder/bundle/site/hearth/_hearth.abi3.so"
-cp scripts/gpu_bundle/{run.sh,check_host.py} "$folder/bundle"
+cp scripts/gpu_bundle/{run.sh,*.py} "$folder/bundle"
 tar -C "$folder" -cJf "$archive" bundle
 size="$(stat -c %s "$archive")"
 [ "$size" -le "$bytes_max" ] || { echo "gpu: the archive has $size bytes, more than $bytes_max" >&2; exit 1; }

@@ -1,8 +1,9 @@
 """Loads by all GPUs of a host at once, as the workers of an engine make them: from the local node, through the host's own
 NICs, and from a second host. Each case runs on idle GPUs and beside matrix multiplications.
 
-A case fails if a byte is wrong, if a block is missing, or if a load takes a slower path than the host should have. Rates are
-reported and have no limit. `run.sh` starts this program with `hearth_testkit` on its path.
+A case fails if a byte is wrong, if a block is missing, if a load takes a slower path than the host should have, or if a NIC
+has registered staging memory in small pages. Rates are reported beside that of the link, and have no goal. `run.sh` starts this
+program with `hearth_testkit` on its path.
 """
 
 import argparse
@@ -13,7 +14,6 @@ import sys
 import tempfile
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
@@ -21,12 +21,13 @@ from dataclasses import asdict, dataclass, field
 from importlib.util import find_spec
 from pathlib import Path
 
+from hardware import HUGE_PAGE_SHARE_MIN, RDMA_DEVICES, Port, huge_page_share, read_rails
+
 import hearth
 from hearth.client import AdapterClient
 from hearth_testkit import free_port, start_node
 from hearth_testkit.cuda import Driver, Memory
 
-RDMA_DEVICES = Path("/sys/class/infiniband")
 BLOCK_COUNT = 12
 ROUNDS = 5
 """The median of the rounds counts."""
@@ -68,6 +69,9 @@ class GpuResult:
     """The paths of the last load."""
     idle_rate: float | None = None
     busy_rate: float | None = None
+    link_rate: float | None = None
+    """The limit of a path through NICs."""
+    staging_huge_page_share: float | None = None
     failure: str | None = None
 
 
@@ -194,6 +198,11 @@ def check_gpu(ordinal: int, case: Case, options: argparse.Namespace, barrier: th
             result.self_test_rates = worker.gpu.path_rates
         result.idle_rate = worker.measure(barrier)
         result.paths = worker.paths
+        if {"gpudirect", "loopback"}.intersection(worker.paths):
+            result.link_rate = link_rate(options)
+            share = result.staging_huge_page_share = huge_page_share(os.getpid(), "hearth-staging")
+            if share is not None and share < HUGE_PAGE_SHARE_MIN:
+                result.failure = f"only {share:.0%} of the staging memory are in huge pages"
         if options.busy_device:
             with keep_busy(options.busy_device.format(ordinal)):
                 result.busy_rate = worker.measure(barrier)
@@ -227,48 +236,29 @@ def describe_result(result: GpuResult) -> str:
     rates: dict[str, float | None] = {f"self-test of {path}": rate for path, rate in result.self_test_rates.items()}
     rates["idle"] = result.idle_rate
     rates["busy"] = result.busy_rate
+    rates["link"] = result.link_rate
     figures = [f"{name} {rate / 1e9:.2f} GB/s" for name, rate in rates.items() if rate]
     return f"{outcome}; {', '.join(figures)}"
 
 
-def active_ports(devices: Path) -> list[Path]:
-    """Returns the folders of the active ports of all RDMA devices."""
-    ports = sorted(devices.glob("*/ports/*"))
-    return [port for port in ports if "ACTIVE" in (port / "state").read_text()]
+def check_nics(before: list[Port], after: list[Port], options: argparse.Namespace) -> bool:
+    """Returns whether the loads from the second host have used one NIC with all its planes for each GPU, as far as the host
+    has NICs. `before` and `after` are the rails around these loads."""
+    received_before = {rail.device: rail.received_bytes for rail in before}
+    used = [rail for rail in after if rail.received_bytes - received_before.get(rail.device, 0) >= options.block_bytes]
+    used_cards = {rail.card for rail in used}
+    idle_planes = [rail.device for rail in after if rail.card in used_cards and rail not in used]
+    has_passed = len(used_cards) >= min(options.gpus, len({rail.card for rail in before})) and not idle_planes
 
-
-def received_bytes(devices: Path) -> dict[str, int]:
-    """Returns the bytes that each RDMA device with an active port has received."""
-    totals: dict[str, int] = {}
-    for port in active_ports(devices):
-        counter = port / "counters" / "port_rcv_data"
-        # The counter has units of four bytes.
-        size = 4 * int(counter.read_text()) if counter.exists() else 0
-        device = port.parent.parent.name
-        totals[device] = totals.get(device, 0) + size
-    return totals
-
-
-def count_rails(devices: Path) -> int:
-    """Counts the active ports of the rate with the most bandwidth in total. Others serve management or storage."""
-    port_counts: Counter[float] = Counter()
-    for port in active_ports(devices):
-        # The file has a text such as `400 Gb/sec (4X NDR)`.
-        rate_text = (port / "rate").read_text()
-        port_counts[float(rate_text.split()[0])] += 1
-    rail_rate = max(port_counts, key=lambda rate: rate * port_counts[rate])
-    return port_counts[rail_rate]
-
-
-def check_nics(before: dict[str, int], after: dict[str, int], options: argparse.Namespace) -> bool:
-    """Returns whether the loads from the second host have used one NIC for each GPU, as far as the host has NICs."""
-    load_bytes = BLOCK_COUNT * options.block_bytes
-    used_nics = [name for name in before if after.get(name, 0) - before[name] >= load_bytes]
-    expected_count = min(options.gpus, count_rails(options.rdma_devices))
-    has_passed = len(used_nics) >= expected_count
     outcome = "passed" if has_passed else "FAILED"
-    print(f"NICs: {outcome}: {options.gpus} GPUs have loaded through {used_nics} of {list(before)}")
+    print(f"NICs: {outcome}: {options.gpus} GPUs have loaded through {[rail.device for rail in used]} of {list(received_before)}")
     return has_passed
+
+
+def link_rate(options: argparse.Namespace) -> float:
+    """Returns the share of one GPU in the bytes per second of the host's NICs, which is at most that of one NIC."""
+    rails = read_rails(options.rdma_devices)
+    return sum(rail.bytes_per_second for rail in rails) / max(options.gpus, len({rail.card for rail in rails}))
 
 
 def check_local_node(options: argparse.Namespace, *, has_rdma: bool) -> dict[str, list[GpuResult]]:
@@ -309,16 +299,16 @@ def parse_options() -> argparse.Namespace:
 def main() -> bool:
     """Returns whether all cases have passed."""
     options = parse_options()
-    has_rdma = bool(received_bytes(options.rdma_devices))
+    has_rdma = bool(read_rails(options.rdma_devices))
     results = check_local_node(options, has_rdma=has_rdma)
 
     has_passed = True
     if options.peer and has_rdma:
         # Port counters need not include the traffic within a host, so only this case shows the NICs.
-        before = received_bytes(options.rdma_devices)
+        before = read_rails(options.rdma_devices)
         case = Case("second host", options.peer, transport="rdma", path="gpudirect", environment=WITHOUT_SOCKET)
         results[case.name] = check_case(case, options)
-        has_passed = check_nics(before, received_bytes(options.rdma_devices), options)
+        has_passed = check_nics(before, read_rails(options.rdma_devices), options)
     elif options.peer:
         case = Case("second host", options.peer, transport="tcp", path="tcp", environment=WITHOUT_SOCKET)
         results[case.name] = check_case(case, options)

@@ -1,9 +1,12 @@
 #!/usr/bin/env bash
 # Checks every path between a node and all GPUs of this host for the right bytes, and measures it. Writes report.txt,
-# host.json, and gpuN.json for each GPU.
-#   run.sh [PEER]     PEER is the IP address of a second host, on which `run.sh serve PEER` runs.
+# the same results in files of JSON.
+#   run.sh [PEER] [DIR...]
+#                     PEER is the IP address of a second host, on which `run.sh serve PEER` runs. Each DIR is the absolute
+#                     path of a directory on a drive for the cache, in which 4 GiB are written and deleted.
 #   run.sh serve IP   Runs an empty node on this host's address IP and all its RDMA devices, without authentication.
 # HEARTH_TEST_RDMA=IP:PORT, the address of the NIC nearest to the first GPU, adds a comparison with bare RDMA writes.
+# HEARTH_TEST_LINK_DOWN and HEARTH_TEST_LINK_UP, commands that disable and enable a NIC, add a node that starts without it.
 cd "$(dirname "$0")" || exit
 has_rdma() { grep -qs ACTIVE /sys/class/infiniband/*/ports/*/state; }
 
@@ -14,6 +17,23 @@ if [ "${1:-}" = serve ]; then
   ./hearthd --data-dir "$folder" --listen "$address:7410" --data-listen "$address:7411" --http-listen 127.0.0.1:7412 \
     --host-capacity 4GiB --nvme-capacity 0 --socket-dir off --insecure
   exit
+fi
+
+peer=
+drives=()
+for argument in "$@"; do
+  if [[ "$argument" = /* && -d "$argument" ]]; then
+    drives+=("$argument")
+  elif [[ "$argument" != */* && -z "$peer" ]]; then
+    peer="$argument"
+  else
+    echo "run.sh: $argument is neither the absolute path of a directory nor the only peer" >&2
+    exit 2
+  fi
+done
+link=()
+if [ -n "${HEARTH_TEST_LINK_DOWN:-}" ]; then
+  link=(--link "$HEARTH_TEST_LINK_DOWN" "${HEARTH_TEST_LINK_UP:?name the command that enables the NIC again}")
 fi
 
 export CUDA_DEVICE_ORDER=PCI_BUS_ID PYTHONPATH="$PWD/site"
@@ -39,10 +59,19 @@ for ((gpu = 0; gpu < gpu_count; gpu++)); do
   step "GPU $gpu: bytes and rates" ./hearth-bench fabric --part gpu --gpu "$gpu" "${rdma[@]}" --json "gpu$gpu.json"
   step "GPU $gpu: no path is missing" [ -z "$(grep -o 'absent: [^"]*' "gpu$gpu.json" | grep -v 'no --rdma-address')" ]
 done
-step "loads by all GPUs at once" python3 check_host.py --gpus "$gpu_count" ${1:+--peer "$1:7410"}
+step "loads by all GPUs at once" python3 check_host.py --gpus "$gpu_count" ${peer:+--peer "$peer:7410"}
+step "a node with TLS on all NICs and drives" python3 check_node.py "${link[@]}" "${drives[@]/#/--drive=}"
+step "rates without a GPU" ./hearth-bench fabric --json fabric.json
+for number in "${!drives[@]}"; do
+  step "rates of ${drives[number]}" ./hearth-bench store --dir "${drives[number]}" --block-bytes 1MiB --block-bytes 10MiB \
+    --depth 8 --rounds 3 --json "drive$number.json"
+done
 
 python3 -c 'import torch' 2>/dev/null || results+=("skipped: the self-test of workers and busy GPUs, which need PyTorch")
 has_rdma || results+=("skipped: RDMA, because no device has an active port")
-[ -n "${1:-}" ] || results+=("skipped: the fabric and the choice of NICs, which need a second host")
+[ -n "$peer" ] || results+=("skipped: the fabric and the choice of NICs, which need a second host")
+[ ${#link[@]} -gt 0 ] || results+=("skipped: a late NIC, which needs HEARTH_TEST_LINK_DOWN and HEARTH_TEST_LINK_UP")
+[ ${#drives[@]} -gt 0 ] || results+=("skipped: the drives, because no directory was named")
+[ ${#drives[@]} = 0 ] || command -v fio >/dev/null || results+=("skipped: the limits of the drives, which need fio")
 printf '%s\n' "" "${results[@]}"
 [[ "${results[*]}" != *FAILED* ]]
