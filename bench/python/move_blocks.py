@@ -3,7 +3,7 @@
     make bench-python
 
 For each block size, `hearth-bench fabric` first measures the Rust client and the limits. Then the Python client and Mooncake
-take turns. Every call moves about 64 MiB, every node is full, and every block is compared. Rates are medians, and the CPU time is
+take turns. Every call moves about 64 MiB, Hearth's nodes are full, and every block is compared. Rates are medians, and the CPU time is
 that of both ends. The variable `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`.
 """
 
@@ -31,6 +31,8 @@ BATCH_BYTES = 64 << 20
 NODE_BYTES = 1 << 30
 ROUNDS = 9
 ROUND_LOOKUPS = 10
+REPORT_SECONDS = 0.02
+"""Time in which a node reports its new blocks to the directory, which counts as CPU time of the call."""
 SIZES_KIB = (64, 256, 1_024, 10_240, 32_768)
 HEARTHD = Path(os.environ["HEARTHD"])
 
@@ -79,7 +81,9 @@ class HearthStore:
         cpu_before_s = cpu_seconds(os.getpid(), self._node_pid)
         started = time.perf_counter()
         call()
-        return time.perf_counter() - started, cpu_seconds(os.getpid(), self._node_pid) - cpu_before_s
+        wall_s = time.perf_counter() - started
+        time.sleep(REPORT_SECONDS)
+        return wall_s, cpu_seconds(os.getpid(), self._node_pid) - cpu_before_s
 
 
 @dataclass

@@ -16,14 +16,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from hardware import HUGE_PAGE_SHARE_MIN, RDMA_DEVICES, huge_page_share, read_rails
 
+import hearth
 from hearth_testkit import Certificates, Node, free_port, start_node
 
 HEARTH = Path(os.environ["HEARTHD"]).with_name("hearth")
-LINK_SECONDS_MAX = 120
-"""The time that a port has to train, and the node to use it."""
+DRIVE_BLOCKS = 16
+"""Blocks that are written for each drive."""
 DRIVE_SHARE = 0.9
 """The node is offered this share of each drive's free space, so that it meets the largest file size. It writes little."""
 
@@ -45,7 +47,8 @@ def running_node(drives: list[Path], *, has_rdma: bool) -> Iterator[Node]:
     """Yields a node whose files are deleted afterwards."""
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        os.environ["HEARTH_SOCKET_DIR"] = str(folder)
+        # NCCL's settings may leave NICs out on purpose, but the node uses all of them.
+        os.environ |= {"HEARTH_SOCKET_DIR": str(folder), "HEARTH_RDMA": "auto"}
         flags = [f"--rdma-listen=0.0.0.0:{free_port()}", "--rdma-unencrypted"] if has_rdma else []
         for drive in drives:
             slab_folder = stack.enter_context(tempfile.TemporaryDirectory(dir=drive))
@@ -63,9 +66,11 @@ def running_node(drives: list[Path], *, has_rdma: bool) -> Iterator[Node]:
 
 
 def probe_nics(node: Node, options: argparse.Namespace) -> dict[str, dict[str, Any]]:
-    """Returns the result of `hearth fabric probe` for each RDMA device."""
+    """Returns the result of `hearth fabric probe` for each NIC of the node that it advertises."""
     probes = run_hearth(node, "fabric", "probe", f"--block-bytes={options.block_bytes}", "--blocks=12")["transports"]
-    return {probe["device"]: probe for probe in probes if "device" in probe}
+    by_address = {urlsplit(f"//{probe['address']}").hostname: probe for probe in probes if probe["transport"] == "rdma"}
+    rails = read_rails(options.rdma_devices)
+    return {rail.device: probe for rail in rails for address, probe in by_address.items() if address in rail.addresses}
 
 
 def check_nics(node: Node, options: argparse.Namespace) -> bool:
@@ -73,11 +78,13 @@ def check_nics(node: Node, options: argparse.Namespace) -> bool:
     probes = probe_nics(node, options)
     outcomes = []
     for rail in read_rails(options.rdma_devices):
-        probe = probes.get(rail.device, {"error": "the node or the client does not use it"})
+        probe = probes.get(rail.device, {"error": "the node does not advertise it"})
         text = probe.get("error") or (
             f"get {probe['get_bytes_per_second'] / 1e9:.2f} GB/s, put {probe['put_bytes_per_second'] / 1e9:.2f} GB/s, "
             f"link {rail.bytes_per_second / 1e9:.2f} GB/s, {'with' if probe['ece_options'] else 'without'} ECE"
         )
+        if "device" in probe:
+            text = f"from {probe['device']} of this host: {text}"
         outcomes.append(report(rail.device, text, has_passed="error" not in probe))
     return all(outcomes)
 
@@ -86,13 +93,28 @@ def check_late_nics(node: Node, late_devices: set[str], options: argparse.Namesp
     """Waits until the node uses the devices whose links were down at its start."""
     if not late_devices:
         return report("late NIC", "the command has disabled no NIC for the GPUs", has_passed=False)
-    deadline = time.monotonic() + LINK_SECONDS_MAX
+    deadline = time.monotonic() + options.link_seconds
     while time.monotonic() < deadline:
         working = {device for device, probe in probe_nics(node, options).items() if "error" not in probe}
         if late_devices <= working:
             return report("late NIC", f"the node uses {', '.join(sorted(late_devices))} without a restart", has_passed=True)
         time.sleep(1)
     return report("late NIC", f"the node does not use all of {', '.join(sorted(late_devices))}", has_passed=False)
+
+
+def check_drives(node: Node, options: argparse.Namespace) -> bool:
+    """Writes blocks to the drives, kills the node, and reads them after its restart."""
+    blocks = [os.urandom(options.block_bytes) for _ in range(DRIVE_BLOCKS * len(options.drive))]
+    keys = [os.urandom(32) for _ in blocks]
+    with hearth.Client(node.addr, tls_dir=node.certificates.engine, deadline_ms=60_000) as client:
+        client.put_from(keys, blocks, durable=True)
+    node.kill()
+    node.start()
+    received = [bytearray(options.block_bytes) for _ in blocks]
+    with hearth.Client(node.addr, tls_dir=node.certificates.engine, deadline_ms=60_000) as client:
+        hit_count = sum(client.get_into(keys, received))
+    text = f"{hit_count} of {len(blocks)} blocks were read after a restart with {len(options.drive)} drives"
+    return report("drives", text, has_passed=received == blocks)
 
 
 def check_arena(node: Node) -> bool:
@@ -108,7 +130,7 @@ def check_doctor(node: Node) -> bool:
     for finding in run_hearth(node, "doctor", "--", *node.flags)["findings"]:
         if finding["fix"]:
             print(f"doctor: {finding['level']}: {finding['check']}: {finding['message']}; {finding['fix']}")
-            if finding["level"] == "error" or finding["check"] == "rdma":
+            if finding["level"] == "error" or finding["check"] in ("rdma", "transport"):
                 failure_count += 1
     return report("doctor", f"{failure_count} errors or problems with RDMA", has_passed=failure_count == 0)
 
@@ -117,9 +139,14 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--drive", type=Path, action="append", default=[], help="a directory on a drive; can be repeated")
     parser.add_argument("--link", nargs=2, metavar=("DOWN", "UP"), help="shell commands that disable and enable a NIC")
+    parser.add_argument("--link-seconds", type=int, default=120, help="the time that a port has to train")
     parser.add_argument("--block-bytes", type=int, default=10 << 20)
     parser.add_argument("--rdma-devices", type=Path, default=RDMA_DEVICES)
-    return parser.parse_args()
+    options = parser.parse_args()
+    for drive in options.drive:
+        if not drive.is_dir():
+            parser.error(f"{drive} is not a directory")
+    return options
 
 
 def main() -> bool:
@@ -138,8 +165,13 @@ def main() -> bool:
 
         outcomes = [check_late_nics(node, late_devices, options)] if options.link else []
         outcomes += [check_nics(node, options), check_arena(node), check_doctor(node)]
+        if options.drive:
+            outcomes.append(check_drives(node, options))
     return all(outcomes)
 
 
 if __name__ == "__main__":
-    sys.exit(0 if main() else 1)
+    try:
+        sys.exit(0 if main() else 1)
+    except subprocess.CalledProcessError as error:
+        sys.exit(f"FAILED: {error}")

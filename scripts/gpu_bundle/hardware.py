@@ -2,7 +2,9 @@
 
 import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 from pathlib import Path
 
 RDMA_DEVICES = Path("/sys/class/infiniband")
@@ -20,6 +22,8 @@ class Port:
     device: str
     card: Path
     """The PCI device without its function, which all planes of a NIC share."""
+    addresses: set[str]
+    """The GIDs, and the IPv4 addresses in them."""
     bytes_per_second: float
     received_bytes: int
 
@@ -28,16 +32,28 @@ def read_ports(devices: Path) -> list[Port]:
     """Returns the active ports of all RDMA devices."""
     ports = []
     for port in sorted(devices.glob("*/ports/*")):
-        if "ACTIVE" not in (port / "state").read_text():
-            continue
         device = port.parent.parent
+        # A virtual function has no link of its own.
+        if "ACTIVE" not in (port / "state").read_text() or (device / "device/physfn").exists():
+            continue
         # The file has a text such as `400 Gb/sec (4X NDR)`.
         gbit_per_s = float((port / "rate").read_text().split()[0])
         counter = port / "counters" / "port_rcv_data"
         # The counter has units of four bytes.
         received_bytes = 4 * int(counter.read_text()) if counter.exists() else 0
-        ports.append(Port(device.name, (device / "device").resolve().with_suffix(""), gbit_per_s * 1e9 / 8, received_bytes))
+        card = (device / "device").resolve().with_suffix("")
+        ports.append(Port(device.name, card, read_addresses(port), gbit_per_s * 1e9 / 8, received_bytes))
     return ports
+
+
+def read_addresses(port: Path) -> set[str]:
+    addresses = set()
+    for file in port.glob("gids/*"):
+        # Some drivers refuse to read an unused entry.
+        with suppress(OSError):
+            gid = IPv6Address(file.read_text().strip())
+            addresses.add(str(gid.ipv4_mapped or gid))
+    return addresses
 
 
 def read_rails(devices: Path) -> list[Port]:
@@ -52,9 +68,11 @@ def huge_page_share(process_id: int, memory_name: str) -> float | None:
     """Returns the share of a process's shared memory with this name that is in huge pages, or `None` if it needs none."""
     possible_kib = 0
     huge_kib = 0
-    for mapping in re.split(r"\n(?=[0-9a-f]+-)", Path(f"/proc/{process_id}/smaps").read_text()):
-        if f"memfd:{memory_name}" not in mapping:
-            continue
+    all_mappings = re.split(r"\n(?=[0-9a-f]+-)", Path(f"/proc/{process_id}/smaps").read_text())
+    mappings = [mapping for mapping in all_mappings if f"memfd:{memory_name}" in mapping]
+    if not mappings:
+        raise RuntimeError(f"the process {process_id} has no memory named {memory_name}")
+    for mapping in mappings:
         kib = {name: int(value) for name, value in re.findall(r"(\w+): +(\d+) kB", mapping)}
         if kib["KernelPageSize"] < LARGE_PAGE_KIB:
             possible_kib += kib["Size"] - kib["Size"] % HUGE_PAGE_KIB

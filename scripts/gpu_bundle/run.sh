@@ -24,16 +24,20 @@ drives=()
 for argument in "$@"; do
   if [[ "$argument" = /* && -d "$argument" ]]; then
     drives+=("$argument")
-  elif [[ "$argument" != */* && -z "$peer" ]]; then
+  elif [ "$argument" = --help ]; then
+    sed -n '2,/^[^#]/s/^# //p' run.sh
+    exit
+  elif [[ "$argument" =~ ^[0-9]+(\.[0-9]+){3}$|^\[[0-9a-f:]+\]$ && -z "$peer" ]]; then
     peer="$argument"
   else
-    echo "run.sh: $argument is neither the absolute path of a directory nor the only peer" >&2
+    echo "run.sh: $argument is neither the absolute path of a directory nor the IP address of the only peer" >&2
     exit 2
   fi
 done
 link=()
-if [ -n "${HEARTH_TEST_LINK_DOWN:-}" ]; then
-  link=(--link "$HEARTH_TEST_LINK_DOWN" "${HEARTH_TEST_LINK_UP:?name the command that enables the NIC again}")
+if [ -n "${HEARTH_TEST_LINK_DOWN:-}${HEARTH_TEST_LINK_UP:-}" ]; then
+  link=(--link "${HEARTH_TEST_LINK_DOWN:?name the command that disables the NIC}")
+  link+=("${HEARTH_TEST_LINK_UP:?name the command that enables the NIC again}")
 fi
 
 export CUDA_DEVICE_ORDER=PCI_BUS_ID PYTHONPATH="$PWD/site"

@@ -96,6 +96,15 @@ fn a_node_passes_with_a_late_nic_and_two_drives() {
     let (has_passed, output) = run(&mut command);
     assert!(has_passed && output.contains("late NIC: passed: the node uses mlx5_3"), "{output}");
     assert_eq!(output.matches("link 50.00 GB/s, with ECE").count(), 8, "{output}");
+    assert!(output.contains("drives: passed: 32 of 32 blocks"), "{output}");
+
+    let mut command = script_command("check_node.py", &host);
+    let (has_passed, output) =
+        run(command.args(["--link-seconds=1", "--link", &format!("mv {nic} {away}"), "true"]));
+    assert!(
+        !has_passed && output.contains("late NIC: FAILED") && output.contains("mlx5_7: passed"),
+        "{output}"
+    );
 }
 
 #[test]

@@ -135,3 +135,27 @@ async fn infiniband_uses_the_service_level() {
         .await;
     assert_eq!(class_at_node(&scenario), (0, 5));
 }
+
+#[test]
+fn the_node_and_doctor_name_a_limit_of_the_file_size() {
+    let folder = tempfile::tempdir().expect("there is a temporary folder");
+    for (program, arguments) in [("hearthd", &[][..]), ("hearth", &["doctor", "--only=host", "--"])] {
+        let mut command = std::process::Command::new("prlimit");
+        command.arg("--fsize=10000000").arg(hearth_harness::program_path(program).expect("it is built"));
+        command.args(arguments).args([
+            "--host-capacity=128MiB",
+            "--nvme-capacity=256MiB",
+            "--socket-dir=off",
+        ]);
+        for flag in ["--listen", "--data-listen", "--http-listen"] {
+            command.arg(format!("{flag}=127.0.0.1:{}", hearth_harness::free_port()));
+        }
+        let output = command.arg("--data-dir").arg(folder.path()).output().expect("the program starts");
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.code().is_some_and(|code| code != 0), "{program}: {text}");
+        assert!(
+            text.contains("only 9MiB") && text.contains("has 256MiB") && text.contains("ulimit -f"),
+            "{text}"
+        );
+    }
+}

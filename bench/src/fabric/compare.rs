@@ -1,5 +1,7 @@
 //! Comparison of several systems in turns, so that other load on the machine affects all of them.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use serde::Serialize;
 
@@ -8,6 +10,8 @@ use crate::measure::{TransferSample, percentile, process_cpu_s};
 
 /// Lookups of each system in one round.
 const ROUND_LOOKUPS: usize = 10;
+/// Time in which a node reports its new blocks to the directory, which counts as CPU time of the puts.
+const REPORT_TIME: Duration = Duration::from_millis(20);
 
 /// Number and size of the transfers.
 #[derive(Clone, Copy, Debug)]
@@ -147,6 +151,7 @@ async fn measure_round(
     for _ in 0..plan.stored_batches {
         puts.push(side.put(plan.batch_blocks).await?);
     }
+    tokio::time::sleep(REPORT_TIME).await;
     samples.puts.add_round(&puts, server_cpu_s(side)? - cpu_after_gets_s);
     side.verify_puts().await
 }

@@ -137,7 +137,7 @@ impl RdmaDevices {
         names.map(Self::Names).ok_or(InvalidSelection { variable: NCCL_VARIABLE, text })
     }
 
-    /// Returns the device names in this selection that match no port of this host. It is empty on a host without ports.
+    /// Returns the device names in this selection that match no port of this host.
     pub fn unknown_names(&self) -> Vec<&str> {
         match self {
             Self::Names(names) => names.unknown_names(&RdmaPort::all()),
@@ -312,7 +312,11 @@ impl DeviceNames {
         ports.iter().filter(|port| self.contains(port)).collect()
     }
 
+    /// Warns of each name that matches none of the ports, unless the host has no ports at all.
     fn warn_of_unknown_names(&self, ports: &[RdmaPort]) {
+        if ports.is_empty() {
+            return;
+        }
         for name in self.unknown_names(ports) {
             let host_devices: Vec<&str> = ports.iter().map(|port| port.device_name.as_str()).collect();
             warn_once(format!(
@@ -323,11 +327,8 @@ impl DeviceNames {
         }
     }
 
-    /// Returns the names that match none of the ports, unless there are no ports at all.
+    /// Returns the names that match none of the ports.
     fn unknown_names(&self, ports: &[RdmaPort]) -> Vec<&str> {
-        if ports.is_empty() {
-            return Vec::new();
-        }
         let unknown = self.names.iter().filter(|name| !ports.iter().any(|port| self.matches(name, port)));
         unknown.map(|name| name.device.as_str()).collect()
     }

@@ -60,8 +60,13 @@ pub(super) struct BounceSpace {
 impl BounceSpace {
     /// Copies the block, which has the length of this space.
     pub(super) fn fill(&self, block: &[u8]) {
-        // The checksum is not needed, but this copy is faster than `memcpy`.
-        hearth_crc32::copy(0, self.bytes.lock().as_mut(), block);
+        let mut space = self.bytes.lock();
+        if cfg!(target_arch = "x86_64") {
+            // The checksum is not needed, but this copy bypasses the caches.
+            hearth_crc32::copy(0, space.as_mut(), block);
+        } else {
+            space.as_mut().copy_from_slice(block);
+        }
     }
 }
 

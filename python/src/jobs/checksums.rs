@@ -1,32 +1,38 @@
 //! Checksums of blocks in the caller's memory. A put computes them before it sends the first block, because the caller may
 //! change that memory after a cancellation (INV-BYTES).
 
+use futures::{StreamExt, stream};
 use hearth_client::PutBlock;
-use tokio::task::JoinSet;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
 
-/// Bytes of blocks from which a task is started. It then runs several times longer than waking its thread takes.
-const TASK_BYTES: usize = 2 << 20;
+/// Bytes of blocks that another thread takes at a time. It then works several times longer than waking it takes.
+const GROUP_BYTES: usize = 2 << 20;
 
-/// Computes the checksums on all threads of the runtime, and returns the blocks in their order.
+/// Computes the checksums in parallel, and returns the blocks in their order. The async threads stay free for gets and timers.
 ///
-/// *Cancel safety*: tasks that have not started are dropped.
+/// *Cancel safety*: each thread finishes its current group of blocks.
 pub(super) async fn add_checksums(blocks: Vec<PutBlock>) -> Vec<PutBlock> {
-    let mut tasks = JoinSet::new();
-    let mut group = Vec::new();
-    let mut group_bytes = 0;
+    let mut groups = Vec::new();
+    let mut rest = Vec::new();
+    let mut rest_bytes = 0;
     for block in blocks {
-        group_bytes += block.payload.len();
-        group.push(block);
-        if group_bytes >= TASK_BYTES {
-            let full_group = std::mem::take(&mut group);
-            tasks.spawn(async move { with_checksums(full_group) });
-            group_bytes = 0;
+        rest_bytes += block.payload.len();
+        rest.push(block);
+        if rest_bytes >= GROUP_BYTES {
+            groups.push(std::mem::take(&mut rest));
+            rest_bytes = 0;
         }
     }
 
-    let mut finished = with_checksums(group);
-    finished.extend(tasks.join_all().await.into_iter().flatten());
-    finished.sort_by_key(|block| block.index);
+    let thread_count = Handle::current().metrics().num_workers();
+    let tasks = stream::iter(groups).map(|group| spawn_blocking(move || with_checksums(group)));
+    let mut results = tasks.buffered(thread_count);
+    let mut finished = Vec::new();
+    while let Some(group) = results.next().await {
+        finished.extend(group.expect("a checksum does not panic, and the runtime never ends"));
+    }
+    finished.extend(with_checksums(rest));
     finished
 }
 

@@ -4,6 +4,7 @@
 //! defaults. This module checks how the settings combine. It opens no file except the TOML file.
 
 mod disk;
+mod file_size;
 mod parse;
 mod rdma;
 mod reload;
@@ -17,6 +18,7 @@ use hearth_daemon::settings::{SettingSources, SettingsFileError, summarize};
 use hearth_proto::limits::EXTENT_BYTES;
 
 pub use self::disk::DiskConfig;
+pub use self::file_size::FileSizeLimitTooLow;
 pub use self::parse::RdmaListen;
 pub use self::rdma::RdmaUnused;
 pub(crate) use self::reload::SettingsFile;

@@ -10,11 +10,12 @@ use hearth_daemon::open_files::raise_open_file_limit;
 use hearth_daemon::settings::SettingSources;
 use hearth_daemon::telemetry::{LogFormat, Telemetry};
 use hearth_daemon::variables::{HEARTH_PREFIX, warn_of_unknown_variables};
+use rustix::process::{Resource, getrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{Node, NodeError, memory};
-use crate::config::Config;
+use crate::config::{Config, FileSizeLimitTooLow};
 
 /// The signal for a write beyond the limit of the file size, on Linux.
 const SIGXFSZ: i32 = 25;
@@ -62,6 +63,11 @@ fn run(config: Config) -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearthd", config.log_format, &config.log_level);
     warn_of_unknown_variables(&Config::command(), HEARTH_PREFIX);
     raise_open_file_limit();
+    if let Some(limit_bytes) = getrlimit(Resource::Fsize).current
+        && let Err(error) = config.check_file_size_limit(limit_bytes)
+    {
+        tracing::error!("{error}; {}", FileSizeLimitTooLow::FIX);
+    }
     memory::permit_locking();
     memory::prefer_for_oom_kill();
     let runtime = tokio::runtime::Builder::new_multi_thread()

@@ -21,8 +21,8 @@ use crate::telemetry::metrics::lookups::miss_reason;
 
 /// Interval at which an idle node checks whether its disks have begun or ceased to hang.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long changes accumulate after a batch that has emptied the store's queue. Each batch wakes several threads and costs
-/// a synced write to Raft's log, which takes more CPU time than storing a small block. Announcements hide this delay.
+/// How long changes accumulate after a batch that has emptied the store's queue. Each batch wakes several threads, which takes
+/// more CPU time than storing a small block. Reports, pins and the pool see a change this much later.
 const CHANGES_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes

@@ -74,10 +74,10 @@ impl HearthTransport {
         Ok(sample)
     }
 
-    /// Gets `blocks` in one call, whose times it returns without those of the lookup. Afterwards verifies the blocks, and
+    /// Looks `blocks` up and gets them, and returns the times of both calls. Afterwards verifies the blocks, and
     /// counts the wrong ones. Fails if a block is missing or has taken another transport.
     async fn receive(&mut self, blocks: TestBlocks) -> anyhow::Result<TransferSample> {
-        let lookup = self.node.client.lookup(&Chain::from_keys(blocks.keys.clone())?, None).await;
+        let chain = Chain::from_keys(blocks.keys.clone())?;
         let mut buffers = Vec::with_capacity(blocks.count());
         for index in 0..blocks.count() {
             buffers.push((
@@ -88,6 +88,7 @@ impl HearthTransport {
         let mut results = Vec::with_capacity(buffers.len());
 
         let clock = Stopwatch::start();
+        let lookup = self.node.client.lookup(&chain, None).await;
         let get = self
             .node
             .client

@@ -12,6 +12,8 @@ use rustls::{Connection, StreamOwned};
 
 /// Bytes that are passed to the kernel in one call.
 const CHUNK_BYTES: usize = 1 << 20;
+/// Bytes that are encrypted for one call, as by Hearth.
+const TLS_WRITE_BYTES: usize = 256 << 10;
 /// This bit of a request means that the client sends the bytes.
 const RECEIVE_FLAG: u64 = 1 << 63;
 
@@ -31,7 +33,10 @@ trait ByteStream: Read + Write + Send {}
 
 impl<S: Read + Write + Send> ByteStream for S {}
 
-fn open_stream(socket: TcpStream, tls: Option<Connection>) -> std::io::Result<Box<dyn ByteStream>> {
+fn open_stream(socket: TcpStream, mut tls: Option<Connection>) -> std::io::Result<Box<dyn ByteStream>> {
+    if let Some(tls) = &mut tls {
+        tls.set_buffer_limit(Some(TLS_WRITE_BYTES));
+    }
     socket.set_nodelay(true)?;
     Ok(match tls {
         None => Box::new(socket),

@@ -41,12 +41,15 @@ impl MemoryFacts {
         // The file lists all modes, with the active one in brackets: "always advise [never]".
         let modes = read_text("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
         let active_mode = modes.split(['[', ']']).nth(1).unwrap_or_default();
+        // A service manager can disable them for one process, with `PR_SET_THP_DISABLE`.
+        let process_id = node_pid.unwrap_or_else(std::process::id);
+        let is_disabled = read_text(format!("/proc/{process_id}/status")).contains("THP_enabled:\t0");
 
         Self {
             is_running,
-            system: SystemMemory::read(node_pid.unwrap_or_else(std::process::id)),
+            system: SystemMemory::read(process_id),
             huge_page_bytes: huge_pages * HUGE_PAGE_BYTES,
-            transparent_mode: active_mode.to_owned(),
+            transparent_mode: if is_disabled { "deny" } else { active_mode }.to_owned(),
             kernel: kernel_version(),
             page_bytes: rustix::param::page_size(),
         }

@@ -24,7 +24,9 @@ use std::time::{Duration, SystemTime};
 use hearth_client::{ClientConfig, DiscoveryError, Tls};
 use hearth_server::config::Config;
 use hearth_server::formats::check_formats;
+use rustix::process::Signal;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 
 use self::certificates::{CertificateFacts, CertificateUser};
 use self::cluster::ClusterFacts;
@@ -47,6 +49,8 @@ pub(crate) async fn doctor(
     args: DoctorArgs,
     connection: &ConnectionArgs,
 ) -> anyhow::Result<ExitStatus> {
+    // Without a handler, the measurement of a disk would end this process under a low `ulimit -f`.
+    let _file_limit = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
     let timeout = Duration::from_millis(connection.deadline_ms);
     let mut examination = Examination { timeout, findings: Vec::new() };
     let mut node = None;
@@ -55,6 +59,8 @@ pub(crate) async fn doctor(
     {
         node = Some(examination.check_host(config).await);
     }
+    let selection_warning = examination.gather("rdma", rdma::check_engine_selection).await;
+    examination.findings.extend(selection_warning.flatten());
     if args.only != Some(DoctorScope::Host) {
         examination.check_cluster(connection, node.as_ref()).await;
     }
@@ -126,6 +132,7 @@ impl Examination {
         if let Some(process) = self.gather_with_config("process", &config, ProcessFacts::read).await {
             node_pid = process.node_pid;
             self.findings.extend(process.findings(&config));
+            self.findings.extend(process.file_size_finding(&config));
         }
         let is_running = node_pid.is_some();
 
@@ -169,8 +176,8 @@ impl Examination {
         if let Some(rdma) = self.gather_with_config("rdma", config, RdmaFacts::read).await {
             self.findings.push(rdma.finding());
         }
-        let warnings = self.gather_with_config("rdma", config, rdma::check_selections).await;
-        self.findings.extend(warnings.into_iter().flatten());
+        let warning = self.gather_with_config("rdma", config, rdma::check_node_selection).await;
+        self.findings.extend(warning.flatten());
     }
 
     /// Adds the results of the self-tests of the engines that run on this host.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use hearth_daemon::open_files::OPEN_FILES_MIN;
 use hearth_fabric::rdma_message_bytes_max;
-use hearth_server::config::Config;
+use hearth_server::config::{Config, FileSizeLimitTooLow};
 use hearth_store::DiskDriver;
 use rustix::io::Errno;
 
@@ -24,6 +24,8 @@ pub(super) struct ProcessFacts {
     /// The hard limits, because a node raises its soft limits.
     open_files: u64,
     locked_bytes: u64,
+    /// The soft limit, which a node does not raise.
+    file_bytes: u64,
     /// The result of creating a ring in this process.
     io_uring: io::Result<()>,
     /// Whether the sysctl `kernel.io_uring_disabled` is set.
@@ -44,12 +46,14 @@ impl ProcessFacts {
 
         let [_, open_files_hard] = parse_limits(&limits, "Max open files");
         let [_, locked_bytes_hard] = parse_limits(&limits, "Max locked memory");
+        let [file_bytes, _] = parse_limits(&limits, "Max file size");
         let may_lock_all = effective_capabilities(&status) & CAP_IPC_LOCK != 0;
         // 1 disables io_uring for unprivileged processes, and 2 for all.
         let io_uring_disabled = read_text("/proc/sys/kernel/io_uring_disabled");
         Self {
             node_pid,
             open_files: open_files_hard,
+            file_bytes,
             locked_bytes: if may_lock_all { u64::MAX } else { locked_bytes_hard },
             io_uring: io_uring::IoUring::new(8).map(drop),
             is_io_uring_disabled: matches!(io_uring_disabled.as_str(), "1" | "2"),
@@ -67,6 +71,12 @@ impl ProcessFacts {
             self.locked_memory_finding(config),
             self.io_uring_finding(config),
         ]
+    }
+
+    /// Reports a limit of the file size that is too low for the node.
+    pub(super) fn file_size_finding(&self, config: &Config) -> Option<Finding> {
+        let error = config.check_file_size_limit(self.file_bytes).err()?;
+        Some(Finding::error("process", error.to_string(), FileSizeLimitTooLow::FIX))
     }
 
     fn open_files_finding(&self) -> Finding {
@@ -194,6 +204,7 @@ mod tests {
             node_pid: None,
             open_files: OPEN_FILES_MIN,
             locked_bytes: 3 << 30,
+            file_bytes: u64::MAX,
             io_uring: Ok(()),
             is_io_uring_disabled: false,
         };

@@ -129,19 +129,22 @@ impl RdmaPort {
     }
 }
 
-/// Checks the node's selection of devices, and the selection that an engine would read from this environment and from NCCL's
-/// files.
-pub(super) fn check_selections(config: &Config) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(unknown_names_warning(&config.rdma_devices, "--rdma-devices"));
+/// Checks that the host has the devices that the node selects.
+pub(super) fn check_node_selection(config: &Config) -> Option<Finding> {
+    unknown_names_warning(&config.rdma_devices, "--rdma-devices")
+}
+
+/// Checks the selection that an engine would read from this environment and from NCCL's files.
+pub(super) fn check_engine_selection() -> Option<Finding> {
     match RdmaDevices::try_from_environment() {
-        Ok(devices) => findings.extend(unknown_names_warning(&devices, "HEARTH_RDMA or NCCL_IB_HCA")),
-        Err(error) => findings.push(Finding::warning(
+        Ok(devices) => unknown_names_warning(&devices, "HEARTH_RDMA or NCCL_IB_HCA"),
+        Err(error) => Some(Finding::warning(
             "rdma",
             format!("{error}, so engines with this setting use TCP"),
-            "separate the names with commas, as in mlx5_0,mlx5_1, or set HEARTH_RDMA=auto",
+            "write names with optional ports, as in mlx5_0,mlx5_1:1; NCCL's setting may be in $NCCL_CONF_FILE, \
+             ~/.nccl.conf or /etc/nccl.conf",
         )),
     }
-    findings
 }
 
 fn unknown_names_warning(devices: &RdmaDevices, setting: &str) -> Option<Finding> {

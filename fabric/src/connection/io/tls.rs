@@ -131,7 +131,7 @@ fn flush(connection: &mut TlsConnection, socket: &impl WriteHalf) -> io::Result<
     Ok(())
 }
 
-/// The TLS state. Each half locks it for some microseconds at a time.
+/// The TLS state. Each half locks it for one read or write of the socket at a time.
 type SharedTlsConnection = Arc<Mutex<TlsConnection>>;
 
 /// The half that is read. With TLS, it decrypts what it reads.
