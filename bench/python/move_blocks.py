@@ -3,8 +3,8 @@
     make bench-python
 
 For each block size, `hearth-bench fabric` first measures the Rust client and the limits. Then the Python client and Mooncake
-take turns. Every call moves about 64 MiB, Hearth's nodes are full, and every block is compared. Rates are medians, and the CPU time is
-that of both ends. The variable `MOONCAKE` is the Python of an environment with `mooncake-transfer-engine-non-cuda`.
+take turns. Every call moves about 64 MiB, Hearth's nodes are full, and every block is compared. Rates are medians, and the
+CPU time is that of both ends. The variable `MOONCAKE` is the Python of an environment with Mooncake.
 """
 
 import argparse

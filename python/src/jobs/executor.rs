@@ -211,7 +211,7 @@ impl JobExecutor {
             }
             match memory {
                 BlockMemory::Host(pieces) => {
-                    on_host.push(put_block(index, host_payload(pieces, &lease), None, options))
+                    on_host.push(put_block(index, host_payload(pieces, &lease), None, options));
                 }
                 BlockMemory::Gpu(gpu, list) => on_gpus.push(BlockOnGpu { index, gpu, list }),
                 BlockMemory::Snapshot(snapshot) => copies.push(BlockCopy { index, snapshot: Ok(snapshot) }),

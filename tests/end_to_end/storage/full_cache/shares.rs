@@ -4,6 +4,7 @@ use hearth_client::Client;
 use hearth_harness::{NodeOptions, TIMEOUT, TlsNode};
 use hearth_proto::AckLevel;
 
+use super::AGING;
 use crate::storage::small_nodes::{BLOCKS, assert_readable, count_durable, put_chains, small_node};
 use crate::support::wait_until;
 
@@ -34,7 +35,10 @@ async fn a_quiet_tenant_keeps_its_blocks_in_a_flood() {
         let node =
             SharedNode::start(NodeOptions { nvme_capacity: nvme_capacity.into(), ..small_node(&[]) }).await;
         put_chains(&node.quiet, 0..QUIET_CHAINS, ack).await;
-        put_chains(&node.flooding, 0..FLOOD_CHAINS, ack).await;
+        put_chains(&node.flooding, 0..FLOOD_CHAINS - 20, ack).await;
+        // Chains within one tick of the store's clock are equally old, and lose their ends together.
+        tokio::time::sleep(AGING).await;
+        put_chains(&node.flooding, FLOOD_CHAINS - 20..FLOOD_CHAINS, ack).await;
 
         assert_readable(&node.quiet, 0..QUIET_CHAINS).await;
         // The flood has the rest of the node, which exceeds half of it.
