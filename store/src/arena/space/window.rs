@@ -8,7 +8,7 @@ use super::record_table::Record;
 
 /// Free runs per stripe around which windows are compared.
 const WINDOWS_COMPARED_MAX: usize = 64;
-/// Positions in a full tier around which windows are compared.
+/// Evenly spaced positions around which windows are compared.
 const POSITIONS_COMPARED: u64 = 16;
 
 /// Adjacent sectors that are free once some records are evicted.
@@ -35,8 +35,9 @@ struct ValuedRecord<V> {
 
 impl SpaceMap {
     /// Finds adjacent records whose eviction frees `sectors` in one piece, together with the free runs between them. Such
-    /// a range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs
-    /// and around the record at `victim_sector` are compared. Returns the cheapest of those, or `None` if there is none.
+    /// a range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs,
+    /// the record at `victim_sector` and a few other positions are compared. Returns the cheapest of those, or `None` if there is
+    /// none.
     ///
     /// `value_of` receives the owner of a record, if the record has one. It returns the value of the record in the order
     /// of eviction, or `None` if the record must stay, for example because it is leased.
@@ -48,11 +49,11 @@ impl SpaceMap {
     ) -> Option<Window> {
         // All free runs may lie between new blocks.
         let at_victim = victim_sector.map(|sector| sector..sector);
-        let Candidate { range, records } = if self.free.sectors() == 0 {
-            self.cheapest_around(self.empty_runs_in_full_tier().chain(at_victim), sectors, value_of)?
-        } else {
-            self.cheapest_around(self.longest_free_runs().chain(at_victim), sectors, value_of)?
-        };
+        // So may the victim, and a full tier has no free runs.
+        let needs_more_starts = at_victim.is_some() || self.free.sectors() == 0;
+        let more_starts = self.evenly_spaced_runs().take_while(|_| needs_more_starts);
+        let starts = self.longest_free_runs().chain(at_victim).chain(more_starts);
+        let Candidate { range, records } = self.cheapest_around(starts, sectors, value_of)?;
         let owners = records.iter().filter_map(|valued| valued.record.owner).collect();
         Some(Window { start: range.start, owners })
     }
@@ -62,9 +63,8 @@ impl SpaceMap {
         (0..self.stripes).flat_map(|stripe| self.free.longest(stripe).take(WINDOWS_COMPARED_MAX))
     }
 
-    /// Returns starting points for the search for a window in a tier without any free run: empty ranges at the starts of
-    /// evenly spaced records.
-    fn empty_runs_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
+    /// Returns starting points for the search for a window: empty ranges at the starts of evenly spaced records.
+    fn evenly_spaced_runs(&self) -> impl Iterator<Item = Range<u64>> {
         let end = self.end();
         let step_sectors = (end / POSITIONS_COMPARED).max(1);
         let positions = (0..end).step_by(step_sectors as usize);

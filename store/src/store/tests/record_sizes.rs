@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::AckLevel;
+use hearth_proto::{AckLevel, BlockKind};
 use tempfile::tempdir;
 use tokio::task::JoinHandle;
 
-use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, EXTENT_BYTES, bytes, get, id, put, shortly, soon};
+use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, EXTENT_BYTES, bytes, get, id, put, put_shaped, shortly, soon};
 use crate::{GetOutcome, Lease, ReserveError, SlotMut, Store, StoreConfig, Tiers};
 
 const LARGE_BYTES: usize = 500_000;
@@ -40,6 +40,24 @@ async fn yield_to_tasks() {
     for _ in 0..20 {
         tokio::task::yield_now().await;
     }
+}
+
+#[tokio::test]
+async fn long_blocks_replace_old_short_ones_in_any_layout() {
+    const SHORT_COUNT: u64 = 8 * BLOCKS_PER_EXTENT;
+    let config =
+        StoreConfig { extent_bytes: EXTENT_BYTES as usize, ..StoreConfig::in_memory(8 * EXTENT_BYTES) };
+    let (store, _) = Store::open(config).unwrap();
+    // The depths scatter the order of eviction over the arena, and place all short blocks before the long ones.
+    for n in 0..SHORT_COUNT {
+        put_shaped(&store, n, BLOCK_BYTES, BlockKind::Segment, 1 + (n * 37 % 101) as u32).await;
+    }
+    // Each put evicts at least one of them.
+    for n in SHORT_COUNT..2 * SHORT_COUNT {
+        put_shaped(&store, n, EXTENT_BYTES as usize / 4, BlockKind::Segment, 0).await;
+    }
+    let short_count = (0..SHORT_COUNT).filter(|n| store.contains(&id(*n)).host).count();
+    assert_eq!(short_count, 0);
 }
 
 #[tokio::test]

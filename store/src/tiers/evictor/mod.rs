@@ -356,6 +356,11 @@ impl Evictor {
                 has_tried_window = true;
                 let is_cleared = self.clear_window(space, sectors, blocks.sector(victim), now_us, blocks);
                 if is_cleared {
+                    // A victim between long records is in no cheap window. It would stay first for ever, and protect all other
+                    // old blocks.
+                    if self.next(now_us, blocks) == Some(victim) {
+                        blocks.evict(self, victim, EvictionGoal::Space);
+                    }
                     return true;
                 }
                 // The attempt may have evicted the victim.
