@@ -44,15 +44,14 @@ class HearthStore:
         os.environ["HEARTH_SOCKET_DIR"] = socket_dir
         self._client = hearth.Client(node.addr, deadline_ms=20_000, tls_dir=node.certificates and node.certificates.engine)
         self._node_pid = node.pid
-        for _ in range(NODE_BYTES // BATCH_BYTES):
-            self.fill(BATCH_BYTES >> 20, 1 << 20)
 
     def fill(self, count: int, block_bytes: int) -> None:
-        """Stores the blocks that gets and lookups use."""
+        """Fills the node with blocks of one size. Gets and lookups use the last `count` of them."""
         self._blocks = np.random.default_rng(block_bytes).integers(0, 2**64, (count, block_bytes // 8), np.uint64)
         self._received = np.zeros_like(self._blocks)
-        self._stored_keys = [os.urandom(32) for _ in range(count)]
-        assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
+        for _ in range(NODE_BYTES // BATCH_BYTES):
+            self._stored_keys = [os.urandom(32) for _ in range(count)]
+            assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
 
     def look_up(self) -> float:
         """Returns the seconds of a lookup of the stored blocks."""

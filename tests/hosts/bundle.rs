@@ -29,7 +29,9 @@ fn script_command(script: &str, host: &FakeHost) -> Command {
 fn check_host(scenario: &Scenario) -> Command {
     let host = &scenario.engine_host;
     let mut command = script_command("check_host.py", host);
-    command.arg("--busy-device=").arg(format!("--gpus={}", host.description.visible_gpus.len()));
+    command
+        .args(["--busy-device=", "--json=report.json"])
+        .arg(format!("--gpus={}", host.description.visible_gpus.len()));
     command.arg(format!("--peer={}", scenario.cluster.nodes[0].control_address()));
     command
 }
@@ -71,7 +73,7 @@ async fn a_gpu_needs_all_planes_of_its_nic_and_has_staging_memory_in_huge_pages(
     let arguments = ["--gpus=1", "--block-bytes=1048576"];
     let (has_passed, output) = run(check_host(&scenario).args(arguments));
     assert!(has_passed && output.contains("['mlx5_0_0', 'mlx5_0_1'] of"), "{output}");
-    let report = std::fs::read(scenario.engine_host.root().join("host.json")).expect("the report exists");
+    let report = std::fs::read(scenario.engine_host.root().join("report.json")).expect("the report exists");
     let report: serde_json::Value = serde_json::from_slice(&report).expect("the report is JSON");
     assert_eq!(report["second host"][0]["staging_huge_page_share"], 1.0);
 

@@ -15,7 +15,7 @@ use super::transports::tcp_peer::TcpPeer;
 use super::transports::{BlockTransport, TestBlocks};
 use super::{FabricResults, RATE_GOAL, WORKING_SET_BYTES};
 
-/// The memory of each node. It is filled first, so that every put evicts.
+/// The memory of each node. It is filled with blocks of each size first, so that every put evicts.
 const NODE_BYTES: usize = 1 << 30;
 
 /// A transport, with or without TLS.
@@ -58,14 +58,15 @@ pub(super) async fn measure(
     let servers = Servers::start().await?;
     let mut clients = Vec::new();
     for &path in paths {
-        let client = servers.connect(path).await?;
-        for _ in 0..NODE_BYTES / WORKING_SET_BYTES {
-            client.put(&TestBlocks::new(WORKING_SET_BYTES >> 20, 1 << 20)).await?;
-        }
-        clients.push(client);
+        clients.push(servers.connect(path).await?);
     }
 
     for plan in plans {
+        for client in &clients {
+            for _ in 0..NODE_BYTES / WORKING_SET_BYTES {
+                client.put(&TestBlocks::new(plan.stored_blocks(), plan.block_bytes)).await?;
+            }
+        }
         let mut sides: Vec<Box<dyn BlockTransport>> = Vec::new();
         for (&path, client) in paths.iter().zip(&clients) {
             let stored = TestBlocks::new(plan.stored_blocks(), plan.block_bytes);
