@@ -13,7 +13,7 @@ from hearth_testkit import free_port, until
 
 WORKER = Path(__file__).with_name("mooncake_worker.py")
 """The program that runs one client or node, and reads commands as lines of JSON."""
-SEGMENT_BYTES = 2 << 30
+SEGMENT_BYTES = 1 << 30
 """The capacity of the storage node."""
 
 
@@ -72,6 +72,8 @@ class Mooncake:
         master = f"127.0.0.1:{master_port}"
         self.node.connect(master, segment_bytes=SEGMENT_BYTES)
         self.client.connect(master, segment_bytes=0)
+        # Hearth allocates its memory at the start, so Mooncake's puts should not wait for new pages either.
+        self.client.call("touch", total_bytes=SEGMENT_BYTES * 7 // 8)
 
     def fill(self, count: int, block_bytes: int) -> None:
         """Stores blocks of one size, in place of the previous ones."""

@@ -54,6 +54,14 @@ class Worker:
         code = self.store.setup(**settings)
         return {"code": code}
 
+    def touch(self, request):
+        """Writes to the node's memory, and frees it again."""
+        value = payload(0, 4 << 20)
+        names = self.new_names(request["total_bytes"] // len(value))
+        codes = {self.store.put(name, value) for name in names}
+        self.remove_all(names)
+        return {} if codes == {0} else {"error": f"the puts returned {codes}"}
+
     def fill(self, request):
         """Replaces the stored blocks by new ones, and registers memory for transfers."""
         self.block_bytes = request["block_bytes"]

@@ -46,12 +46,11 @@ class HearthStore:
         self._node_pid = node.pid
 
     def fill(self, count: int, block_bytes: int) -> None:
-        """Fills the node with blocks of one size. Gets and lookups use the last `count` of them."""
+        """Stores the blocks that gets and lookups use."""
         self._blocks = np.random.default_rng(block_bytes).integers(0, 2**64, (count, block_bytes // 8), np.uint64)
         self._received = np.zeros_like(self._blocks)
-        for _ in range(NODE_BYTES // BATCH_BYTES):
-            self._stored_keys = [os.urandom(32) for _ in range(count)]
-            assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
+        self._stored_keys = [os.urandom(32) for _ in range(count)]
+        assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
 
     def look_up(self) -> float:
         """Returns the seconds of a lookup of the stored blocks."""
@@ -140,6 +139,9 @@ def measure_python(block_bytes: int, folder: Path) -> dict[str, dict[str, Any]]:
     count = BATCH_BYTES // block_bytes
     with start_stores(folder) as stores:
         samples = {name: Samples() for name in stores}
+        for _ in range(NODE_BYTES // (count * block_bytes)):
+            stores["shm"].fill(count, block_bytes)
+            stores["shm with TLS"].fill(count, block_bytes)
         for store in stores.values():
             store.fill(count, block_bytes)
             # The first round only connects and touches new memory.
