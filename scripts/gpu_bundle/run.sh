@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks every path between a node and all GPUs of this host for the right bytes, and measures it. Writes report.txt,
-# the same results in files of JSON.
+# and the same results as JSON.
 #   run.sh [PEER] [DIR...]
 #                     PEER is the IP address of a second host, on which `run.sh serve PEER` runs. Each DIR is the absolute
 #                     path of a directory on a drive for the cache, in which 4 GiB are written and deleted.
