@@ -52,7 +52,6 @@ async fn long_blocks_replace_old_short_ones_in_any_layout() {
     for n in 0..SHORT_COUNT {
         put_shaped(&store, n, BLOCK_BYTES, BlockKind::Segment, 1 + (n * 37 % 101) as u32).await;
     }
-    // Each put evicts at least one of them.
     for n in SHORT_COUNT..2 * SHORT_COUNT {
         put_shaped(&store, n, EXTENT_BYTES as usize / 4, BlockKind::Segment, 0).await;
     }

@@ -351,14 +351,15 @@ impl Evictor {
             drop(space_map);
 
             let Some(victim) = self.next(now_us, blocks) else { break };
-            let is_victim_short = record_sectors(blocks.queued(victim).charged_bytes as usize) < sectors;
+            let victim_bytes = blocks.queued(victim).charged_bytes as usize;
+            let is_victim_short = record_sectors(victim_bytes) < sectors;
             if is_scattered && is_victim_short && !has_tried_window {
                 has_tried_window = true;
-                let is_cleared = self.clear_window(space, sectors, blocks.sector(victim), now_us, blocks);
-                if is_cleared {
-                    // A victim between long records is in no cheap window. It would stay first for ever, and protect all other
+                let cleared = self.clear_window(space, sectors, blocks.sector(victim), now_us, blocks);
+                if let Some(longest_bytes) = cleared {
+                    // A victim between longer records is in no cheap window. It would stay first for ever, and protect all other
                     // old blocks.
-                    if self.next(now_us, blocks) == Some(victim) {
+                    if longest_bytes > victim_bytes && self.next(now_us, blocks) == Some(victim) {
                         blocks.evict(self, victim, EvictionGoal::Space);
                     }
                     return true;
@@ -376,7 +377,7 @@ impl Evictor {
         if has_tried_window {
             return false;
         }
-        self.clear_window(space, sectors, None, now_us, blocks)
+        self.clear_window(space, sectors, None, now_us, blocks).is_some()
     }
 
     /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
@@ -396,8 +397,9 @@ impl Evictor {
         }
     }
 
-    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`. Returns false if there is no
-    /// such group, or if one of its blocks has come into use. The blocks that were evicted before that one stay evicted.
+    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`, and returns the bytes of the longest
+    /// one. Returns `None` if there is no such group, or if one of its blocks has come into use. The blocks that were evicted
+    /// before that one stay evicted.
     fn clear_window(
         &mut self,
         space: &Mutex<SpaceMap>,
@@ -405,21 +407,22 @@ impl Evictor {
         victim_sector: Option<u64>,
         now_us: u64,
         blocks: &impl EvictableBlocks,
-    ) -> bool {
+    ) -> Option<usize> {
         let window = space.lock().cheapest_window(sectors, victim_sector, |owner| {
             // A record without an owner is being written or read, and has to stay.
             let block = EntryHandle::from_bits(owner?);
             blocks.value(block, LockMode::Try).map(|value| self.window_cost(value, now_us))
-        });
-        let Some(window) = window else { return false };
+        })?;
 
-        for owner in window.owners {
-            let is_evicted = blocks.evict(self, EntryHandle::from_bits(owner), EvictionGoal::Window);
+        let mut longest_bytes = 0;
+        for block in window.owners.into_iter().map(EntryHandle::from_bits) {
+            longest_bytes = longest_bytes.max(blocks.queued(block).charged_bytes as usize);
+            let is_evicted = blocks.evict(self, block, EvictionGoal::Window);
             if !is_evicted {
-                return false;
+                return None;
             }
         }
-        true
+        Some(longest_bytes)
     }
 }
 
