@@ -132,6 +132,13 @@ impl Gateway {
         let began = Instant::now();
         let policy = self.policy();
         let ParsedBody { mut json, memory, mut provenance, parse_time } = body;
+        // Agents choose their fields by the name of the model, so an unknown model is the cause of other errors.
+        if let Some(name) = json["model"].as_str()
+            && let Err(error) = self.model(name, &tenant)
+            && error.kind == ErrorKind::NotFound
+        {
+            return Err(error);
+        }
         if protocol == Protocol::Responses {
             tenant.memory().stored.resolve_references(&mut json, &mut provenance)?;
         }

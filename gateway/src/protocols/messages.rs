@@ -452,10 +452,15 @@ fn to_stop(stop: &StopReason) -> api::AnthropicMessageDeltaBody {
 /// Converts the token counts. In Messages, the input tokens include neither the cached ones nor those that were written to
 /// the cache.
 fn to_usage(usage: Usage) -> api::AnthropicUsage {
+    // The last token always counts as input. Claude Code ignores a final count of 0, adds the whole prompt from the first
+    // event to the cached tokens, and then compacts a conversation that fills only half of its window.
+    let cacheable_tokens = usage.prompt_tokens.saturating_sub(1);
+    let cached_tokens = usage.cached_tokens.min(cacheable_tokens);
+    let written_tokens = usage.written_tokens.min(cacheable_tokens - cached_tokens);
     api::AnthropicUsage {
-        input_tokens: to_u32(usage.prompt_tokens - usage.cached_tokens - usage.written_tokens),
-        cache_read_input_tokens: Some(to_u32(usage.cached_tokens)),
-        cache_creation_input_tokens: Some(to_u32(usage.written_tokens)),
+        input_tokens: to_u32(usage.prompt_tokens - cached_tokens - written_tokens),
+        cache_read_input_tokens: Some(to_u32(cached_tokens)),
+        cache_creation_input_tokens: Some(to_u32(written_tokens)),
         output_tokens: to_u32(usage.output_tokens),
     }
 }
