@@ -70,7 +70,7 @@ pub use hearth_proto::{
     TraceParent, Urgency,
 };
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};
-pub use nodes::{NODE_HEALTH_TARGET, is_own_address};
+pub use nodes::{ClusterCapacity, NODE_HEALTH_TARGET, is_own_address};
 pub use routing::{RouteError, Routing};
 pub use rpc::{
     Admin, CallError, ClaimGrant, ClaimResult, ClaimStatus, Claims, EngineRegistry, NodeRemoval, PinGrant,

@@ -580,6 +580,10 @@ class AdapterClient(Client):
         """
         return self._native.report_engine(json.dumps(report), self._deadline(deadline_ms))
 
+    def capacity_bytes(self, *, deadline_ms: int | None = None) -> int | None:
+        """Returns how many bytes of different blocks this namespace can store; `None` if no node has responded."""
+        return self._native.capacity_bytes(self._deadline(deadline_ms))
+
     def forward_events(
         self, process: str, oldest_seq: int, first_seq: int, payloads: list[bytes], *, deadline_ms: int | None = None
     ) -> tuple[int, int] | None:

@@ -253,6 +253,11 @@ impl NativeClient {
         }
     }
 
+    /// Returns how many bytes of this client's namespace fit into the cluster; `None` if no node has responded.
+    fn capacity_bytes(&self, py: Python<'_>, deadline_ms: u32) -> Result<Option<u64>, ClientError> {
+        py.detach(|| self.jobs.capacity_bytes(Duration::from_millis(deadline_ms.into())))
+    }
+
     /// Sends the `EventBatches` of a process. Returns the number of the next batch that the router needs, and the
     /// milliseconds to wait before sending it. Returns `None` if no router has accepted the request.
     fn forward_events(

@@ -96,12 +96,6 @@ pub(crate) struct EngineSettings {
     /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
     #[arg(long, env = "HEARTH_HOST_MEMORY", help_heading = VLLM, value_parser = parse_size, value_name = "SIZE")]
     pub(crate) host_memory: Option<u64>,
-    /// With --host-memory: the engine's KV events also report the blocks that it has stored in Hearth.
-    #[arg(long, env = "HEARTH_ENABLE_KV_EVENTS", help_heading = VLLM, value_parser = BoolishValueParser::new())]
-    pub(crate) enable_kv_events: bool,
-    /// The locality of those blocks in the events. Dynamo's router ignores remote blocks.
-    #[arg(long, env = "HEARTH_LOCALITY", help_heading = VLLM, value_parser = ["LOCAL", "REMOTE"])]
-    pub(crate) locality: Option<String>,
     /// Role of the engine if prefill and decode run on separate engines. NIXL or your own connector transfers the blocks
     /// of a request between them, and only prefill engines store blocks in Hearth.
     #[arg(long, env = "HEARTH_ROLE", help_heading = VLLM, value_enum)]

@@ -2,6 +2,7 @@
 //! and the blocks that they lacked in recent lookups.
 
 mod bandwidth;
+mod capacity;
 mod node;
 mod rdma;
 mod recent_misses;
@@ -11,6 +12,7 @@ mod stripes;
 mod topology;
 
 pub(crate) use bandwidth::{Transfer, TransferLog};
+pub use capacity::ClusterCapacity;
 pub(crate) use hearth_fabric::{ConnectionLease, TransferSpec};
 pub(crate) use node::{ControlPeer, DataPeer, connection_options, rdma_routes};
 pub(crate) use recent_misses::RecentMisses;

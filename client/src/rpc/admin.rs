@@ -14,7 +14,7 @@ use super::{CallError, ClusterCaller, Discovery, RetryPolicy, SaltSecret};
 use crate::config::ClientConfig;
 use crate::error::{DiscoveryError, StatusError};
 use crate::health::FailureCause;
-use crate::nodes::{ControlPeer, Topology};
+use crate::nodes::{ClusterCapacity, ControlPeer, Topology};
 
 /// The condition under which [`Admin::remove_node`] removes a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +55,17 @@ impl Admin {
     /// [`DiscoveryError::OtherCluster`] and [`DiscoveryError::TwoClusters`] name both clusters.
     pub async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         self.discovery.nodes().await
+    }
+
+    /// Returns how many bytes of this client's namespace fit into `nodes`, which are from [`Self::nodes`].
+    ///
+    /// # Errors
+    /// [`CallError`] if no node answers.
+    pub async fn capacity(&self, nodes: &[v1::Node]) -> Result<ClusterCapacity, CallError> {
+        let policy = self.policy().await?.policy.unwrap_or_default();
+        let mut specs = self.namespaces().await?.into_iter().filter_map(|namespace| namespace.spec);
+        let own_spec = specs.find(|spec| spec.name == self.config.namespace_of_calls()).unwrap_or_default();
+        Ok(ClusterCapacity::new(nodes, policy.replicas, &own_spec))
     }
 
     /// Returns the status of a node from [`Self::nodes`].

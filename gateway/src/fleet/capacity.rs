@@ -58,16 +58,11 @@ impl StoreCapacity {
         };
         nodes.retain(|node| node.state() == NodeState::Up);
 
-        // A node with a disk writes all blocks of its memory to it, so the two capacities do not add up.
-        // Retained blocks are evicted last, and so stay on the nodes that are not cold.
-        let warm_nodes = nodes.iter().filter(|node| !node.is_cold);
-        let memory_bytes =
-            warm_nodes.clone().map(|node| node.host_capacity_bytes).fold(0, u64::saturating_add);
-        self.memory_bytes.store(memory_bytes, Ordering::Relaxed);
-        let node_capacities = warm_nodes.map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));
-        let total_bytes = node_capacities.fold(0, u64::saturating_add);
-        let replica_count = read_replica_count(hearth).await;
-        self.bytes.store(total_bytes / replica_count, Ordering::Relaxed);
+        if let Ok(capacity) = hearth.admin().capacity(&nodes).await {
+            self.memory_bytes.store(capacity.memory_bytes, Ordering::Relaxed);
+            // Retained blocks are evicted last, and so stay on the nodes that are not cold.
+            self.bytes.store(capacity.warm_bytes, Ordering::Relaxed);
+        }
 
         // One random node is the sample for the size of a block.
         if nodes.is_empty() {
@@ -90,11 +85,4 @@ fn mean_block_bytes(status: &ReadStatusResponse) -> Option<u64> {
     };
     let disk_block_bytes = store.nvme_used_bytes.checked_div(store.nvme_blocks);
     disk_block_bytes.or(store.host_used_bytes.checked_div(store.host_blocks))
-}
-
-/// Returns how many copies of each block the cluster keeps; 1 if its policy cannot be read.
-async fn read_replica_count(hearth: &Client) -> u64 {
-    let Ok(answer) = hearth.admin().policy().await else { return 1 };
-    let Some(policy) = answer.policy else { return 1 };
-    u64::from(policy.replicas.max(1))
 }

@@ -8,7 +8,7 @@ Hearth can also be the tier below vLLM's own cache in host memory, the `Offloadi
 be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_tiers` must contain `{"type":
 "HearthTier", "module_path": "hearth.vllm", "addr": "127.0.0.1:7400"}`.
 
-`Settings` documents the keys of `kv_connector_extra_config`, and `TierSettings` those of the tier.
+`Settings` documents the keys of `kv_connector_extra_config` and of the tier.
 """
 
 from collections.abc import Callable
@@ -23,14 +23,14 @@ from .fallback.startup import watch_configuration
 from .requests import process_guards
 from .requests.decode_inputs import hide_hearth_from_embedding_inputs, hide_hearth_from_token_inputs
 from .requests.kv_events import bind_events_port
-from .settings import Settings, TierSettings
+from .settings import Settings
 
 if TYPE_CHECKING:
     from .connector.connector import HearthConnector
     from .tier.offloading import OffloadingConnector
     from .tier.tier import HearthTier
 
-__all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings", "TierSettings"]
+__all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings"]
 
 CLASSES = {"HearthConnector": ".connector.connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
 """The module of each class."""

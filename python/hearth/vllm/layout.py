@@ -335,6 +335,8 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
         read_load=read_load,
         ignores_priority=config.scheduler_config.policy != "priority",
     )
+    # If a release does not have this name, only a warning is lost.
+    reporter.cache_tokens = getattr(config.cache_config, "kv_cache_size_tokens", None) or 0
     if scheduler is not None:
         forward_events(scheduler, reporter, lambda: event_block_tokens(config))
     if has_random_hashes(config):

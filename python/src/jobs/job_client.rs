@@ -328,6 +328,19 @@ impl JobClient {
         Ok(runtime.block_on(client.engines().report(report, Some(timeout))))
     }
 
+    /// Returns how many bytes of this client's namespace fit into the cluster; `None` if no node responds in time.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`].
+    pub(crate) fn capacity_bytes(&self, timeout: Duration) -> Result<Option<u64>, ClientError> {
+        let (runtime, client) = self.runtime_and_client()?;
+        let read = async {
+            let nodes = client.admin().nodes().await.ok()?.nodes;
+            Some(client.admin().capacity(&nodes).await.ok()?.bytes)
+        };
+        Ok(runtime.block_on(async { tokio::time::timeout(timeout, read).await.ok().flatten() }))
+    }
+
     /// Runs [`hearth_client::EngineRegistry::epochs`] and waits for it. The result is also `None` if the call fails.
     ///
     /// # Errors

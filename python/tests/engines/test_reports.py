@@ -62,6 +62,27 @@ def test_tokens_and_layouts_of_an_outage_arrive_afterwards(node, start):
     assert node.models()["x"]["tokens"] == {"engine": 2, "hearth": 20, "computed": 207, "saved_ms": 1_000} | causes
 
 
+@pytest.mark.parametrize(("extra_tokens", "level"), [(0, "INFO"), (1, "WARNING")])
+def test_the_capacity_is_logged_once_and_is_a_warning_if_the_engine_caches_more(node, caplog, extra_tokens, level):
+    caplog.set_level("INFO", "hearth")
+    token_bytes = 144 << 10
+    with AdapterClient(node.addr) as client:
+        until(client.capacity_bytes)
+        tokens = client.capacity_bytes() // token_bytes
+        node.kill()
+        with closing(EngineReporter(client, "x")) as reporter:
+            reporter.cache_tokens = tokens + extra_tokens
+            reporter.set_layout(EngineLayout("engine", "00000001", token_bytes=token_bytes), {})
+            node.start()
+            until(lambda: "the cluster holds" in caplog.text)
+            reporter.set_layout(EngineLayout("engine", "00000002", token_bytes=token_bytes), {})
+            until(lambda: node.models()["x"]["layouts"] == 2)
+    (record,) = [record for record in caplog.records if "the cluster holds" in record.message]
+    assert record.levelname == level
+    assert f"the cluster holds {tokens:,} tokens of x" in record.message
+    assert ("--nvme-capacity" in record.message) == (level == "WARNING")
+
+
 def test_a_refused_report_is_logged(start, caplog):
     start("x", 1, "1").set_layout(EngineLayout("engine", "00000001", hashing=PrefixHashing("sglang_sha256", 0)), {})
     until(lambda: "refuses the reports" in caplog.text and "number of tokens" in caplog.text)

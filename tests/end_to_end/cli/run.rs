@@ -210,9 +210,17 @@ fn hearth_becomes_the_last_tier_of_the_offloading_of_vllm() {
     assert_eq!(tiers.remove(0), json!({ "type": "fs" }));
     assert_eq!(merged, expected);
 
-    let with_events = dry_run(&[], "--host-memory 1GiB --enable-kv-events --locality REMOTE -- vllm serve m");
-    let tier = flag(&with_events, TRANSFER)["kv_connector_extra_config"]["secondary_tiers"][0].take();
-    assert_eq!((&tier["enable_kv_events"], &tier["locality"]), (&json!(true), &json!("REMOTE")));
+    for (arguments, has_tokens) in [
+        ("--host-memory 1GiB -- vllm serve m", Value::Null),
+        ("--host-memory 1GiB --kv-events-port 5557 -- vllm serve m", json!(true)),
+        ("--host-memory 1GiB -- vllm serve m --kv-events-config.enable_kv_cache_events true", json!(true)),
+    ] {
+        let transfer = flag(&dry_run(&[], arguments), TRANSFER);
+        assert_eq!(
+            transfer["kv_connector_extra_config"]["self_describing_kv_events"], has_tokens,
+            "{arguments}"
+        );
+    }
 }
 
 #[test]
@@ -321,7 +329,6 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
             "-- vllm serve m --kv-offloading-size 8 --kv-offloading-backend other",
             "neither native nor lmcache",
         ),
-        ("--enable-kv-events -- vllm serve m", "cannot be used with vLLM;"),
         (
             r#"-- vllm serve m --kv-transfer-config.kv_connector OffloadingConnector --kv-transfer-config.kv_connector_extra_config {"secondary_tiers":[{"type":"HearthTier"}]}"#,
             "adds that tier itself",

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -50,21 +51,23 @@ class Deployment:
             "DYN_FILE_KV": str(folder / "discovery"),
             "DYN_VLLM_ENABLE_INFERENCE_V1_GENERATE": "1",
             "HF_HUB_OFFLINE": "1",
+            # For the substitutes of a GPU that a test names in `engine_flags`.
+            "PYTHONPATH": f"{os.environ['PYTHONPATH']}:{Path(__file__).parents[1]}/vllm/support",
             "VLLM_CPU_KVCACHE_SPACE": "1",
         }
         self.workers: list[int] = []
         """Dynamo's ids of the workers."""
 
-    def start(self, model: Path, node: Node) -> None:
-        """Starts all processes, and waits until the frontend serves the model with all workers."""
+    def start(self, model: Path, node: Node, *settings: str, engine_flags: Sequence[str] = ()) -> None:
+        """Starts all processes, and waits until the frontend serves the model with all workers. `settings` are Hearth's."""
         self._spawn("frontend", "dynamo.frontend", "--router-mode", "kv", "--http-port", str(self._port))
         for index in range(WORKERS):
             events_port = free_events_port()
-            flags = run_hearth(node, "engine-config", "dynamo", "--kv-events-port", str(events_port))
+            flags = run_hearth(node, "engine-config", "dynamo", "--kv-events-port", str(events_port), *settings)
             options = ["--model", str(model), "--served-model-name", MODEL, *shlex.split(flags.replace("\\\n", " "))]
             # The rest is not about Hearth: a small engine.
             options += ["--max-model-len", "8192", "--max-num-seqs", "4", "--block-size", "32", "--enforce-eager"]
-            self._spawn(f"worker-{index}", "dynamo.vllm", *options, "--dtype", "float32")
+            self._spawn(f"worker-{index}", "dynamo.vllm", *options, "--dtype", "float32", *engine_flags)
         end = time.monotonic() + START_SECONDS_MAX
         while not self._is_ready():
             for name, process in self._processes.items():
@@ -85,6 +88,13 @@ class Deployment:
         request["nvext"] = {"extra_fields": ["completion_token_ids"]}
         headers = {"x-dynamo-worker-instance-id": str(worker)}
         return httpx.post(f"{self.url}/v1/completions", json=request | fields, headers=headers, timeout=ANSWER_SECONDS_MAX)
+
+    def read_credited_share(self, prompt: list[int]) -> float:
+        """Lets the router choose a worker for a prompt, and returns the share of the prompt that it expects there."""
+        request = {"model": MODEL, "prompt": prompt, "max_tokens": 1, "nvext": {"extra_fields": ["timing"]}}
+        answer = httpx.post(f"{self.url}/v1/completions", json=request, timeout=ANSWER_SECONDS_MAX)
+        assert answer.is_success, answer.text
+        return answer.json()["nvext"]["timing"]["kv_hit_rate"]
 
     def generate(self, prompt: list[int], kv_hint: dict[str, Any]) -> None:
         """Sends a prompt with hints to the frontend's route for vLLM's own requests. Dynamo's router chooses the worker."""

@@ -9,12 +9,14 @@ import uuid
 import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from threading import Event, Lock, Thread
 from typing import Any
 
 from ...client import AdapterClient
 from ...errors import ClosedError, RequestError
+from .capacity import log_capacity
 from .causes import CauseEnds, EngineProblem, split_by_cause
 from .compatibility import log_differences
 from .events import EventForwarder
@@ -30,6 +32,8 @@ SETTLE_SECONDS = 0.05
 """Pause before the report of a new layout, because an engine may complete its layout in several steps."""
 DEADLINE_MS = 5_000
 """Deadline of one report. Before the node answers, it commits a new layout and waits for the router."""
+CAPACITY_DEADLINE_MS = 1_000
+"""Longest wait for the capacity of the cluster. The wait delays the next report."""
 CLOSE_SECONDS = 1
 """Longest wait for the last report. It is shorter than `DEADLINE_MS`, so that a slow store delays the engine's end little."""
 PREFILLS_MAX = 32
@@ -77,6 +81,9 @@ class EngineReporter:
         """
         self.read_cache_epoch: Callable[[], int] = lambda: 0
         """Returns the field `cache_epoch` of a report. It is called on the reporting thread."""
+        self.cache_tokens = 0
+        """The size of the engine's prefix cache, or 0 if it is unknown. The adapter sets it before the first layout."""
+        self._has_logged_capacity = False
         self._client = client
         self._model = without_secrets(model)
         self._list_aliases = list_aliases
@@ -221,12 +228,22 @@ class EngineReporter:
             # The traits are sent and compared only until the first answer.
             self._traits = None
             log_differences(self._model, traits, other_traits)
+        if layout is not None and layout.token_bytes > 0 and not self._has_logged_capacity and not self._is_stopping:
+            self._log_capacity(layout.token_bytes)
         with self._lock:
             # The next layout is reported at once. `set_layout` may have dropped the reported one meanwhile.
             if len(self._layouts) > 1 and self._layouts[0] is layout:
                 self._layouts.popleft()
                 return 0
         return None if is_last else interval_ms / 1_000
+
+    def _log_capacity(self, token_bytes: int) -> None:
+        """Logs how many tokens the cluster holds. While that is unknown or no node is up, the next report tries again."""
+        with suppress(ClosedError):
+            capacity_bytes = self._client.capacity_bytes(deadline_ms=CAPACITY_DEADLINE_MS)
+            if capacity_bytes:
+                self._has_logged_capacity = True
+                log_capacity(self._model, capacity_bytes, token_bytes, self.cache_tokens)
 
     def _read_state(self) -> dict[str, Any]:
         """Returns the fields that are read from the engine. A field that cannot be read becomes a problem of the engine."""

@@ -176,6 +176,8 @@ class HearthHiCache(HiCacheStorage):
         self._epochs = EpochWatcher(self._client)
         self._identity.attach(self._epochs, self._use_origin)
         if self._reporter:
+            # The host pool has a copy of each page in the GPU's cache.
+            self._reporter.cache_tokens = mem_pool_host.size
             self._identity.report_to(self._reporter, self._describe_layout)
 
     @guarded

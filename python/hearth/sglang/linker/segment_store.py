@@ -88,6 +88,7 @@ class SegmentStore:
             check_release()
             self._reporter = start_reports(self._transfers.load_client, settings, guard)
             resources.callback(self._reporter.close)
+            self._reporter.cache_tokens = (pool.page_count - 1) * pool.page_tokens
             self._identity.report_to(self._reporter, self._describe_layout)
         self._transfers.report_problems(self._problems)
 

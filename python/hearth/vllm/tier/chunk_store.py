@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -10,10 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from vllm.config import get_current_vllm_config_or_none
 from vllm.v1.kv_offload.base import (
-    Locality,
     LookupResult,
-    Medium,
-    OffloadingEvent,
     OffloadingSpec,
     OffloadKey,
     ReqContext,
@@ -44,9 +41,8 @@ from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
 from ..requests.media import ALL_TOKENS, record_media, shared_tokens, with_media_cause
 from ..requests.nan_reports import IsAffected, NanReports
 from ..requests.step_outputs import observe_step_outputs
-from ..settings import TierSettings
+from ..settings import Settings
 from ..weights.changes import EngineWeights
-from .kv_events import PublishedChunks
 from .offloading import current_request, has_other_stores
 
 
@@ -113,8 +109,7 @@ class ChunkStore:
         self,
         offloading_spec: OffloadingSpec,
         chunks: memoryview,
-        settings: TierSettings,
-        locality: Locality | None,
+        settings: Settings,
         guard: Guard,
         control_calls: ControlCalls,
     ) -> None:
@@ -158,9 +153,6 @@ class ChunkStore:
         self._transfers: dict[Job, TransferPart] = {}
         self._failed_loads = FailedLoads()
         self._finished_jobs: list[JobResult] = []
-        self._published_chunks: PublishedChunks | None = None
-        if self._settings.enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
-            self._published_chunks = PublishedChunks(Medium.STORAGE, locality)
         # The lookup results of each request; `None` while a lookup is running.
         self._lookup_results: dict[str, dict[OffloadKey, bool | None]] = {}
         self._requested_keys: dict[str, RequestedKeys] = {}
@@ -174,6 +166,8 @@ class ChunkStore:
             self._identity = self._weights.identity
             self._client.report_bandwidth(model, engine_id_of(config), rank)
             self._reporter = parts.enter_context(closing(start_reports(self._client, config, settings)))
+            host_tokens = len(self._chunks) // len(groups) * min(self._chunk_tokens.values())
+            self._reporter.cache_tokens = max(self._reporter.cache_tokens, host_tokens)
             hints = FinishedHints(self._settings.save_timeout_ms, self._reporter.set_problem)
             self._finished_hints = parts.enter_context(closing(hints))
             # vLLM passes a chunk to its tiers only after the output of its step, so no save has to be held.
@@ -311,10 +305,6 @@ class ChunkStore:
         self._finished_jobs = []
         return finished_jobs
 
-    def take_events(self) -> Iterable[OffloadingEvent]:
-        """Returns the KV events for routers. The removal of a chunk is detected when a request looks it up."""
-        return self._published_chunks.take() if self._published_chunks else ()
-
     def forget_request(self, req_context: ReqContext) -> None:
         """Removes the state of a finished request, counts its prompt in the hit rate, and starts to execute its hints."""
         tracked = self._requests.get(req_context.req_id)
@@ -335,9 +325,6 @@ class ChunkStore:
         self._weights.record_external_reset()
         # The results may concern the former weights, so the waiting requests look their chunks up again.
         self._lookup_results.clear()
-        # vLLM publishes that all of its blocks are removed, so chunks that are stored again need a new event.
-        if self._published_chunks:
-            self._published_chunks.clear()
 
     def close(self) -> None:
         """Waits until no job uses the host memory, and closes the connections."""
@@ -511,10 +498,7 @@ class ChunkStore:
                 self._finish(transfer)
 
     def _process_lookups(self) -> None:
-        """Records the results of the lookups that have ended, for `lookup` to return.
-
-        A chunk that this engine has published as stored and that is now missing is published as removed.
-        """
+        """Records the results of the lookups that have ended, for `lookup` to return."""
         lookups = self._lookups
         self._lookups = []
         for running in lookups:
@@ -528,9 +512,6 @@ class ChunkStore:
                 for key, is_stored, status in zip(running.keys, results, results.statuses, strict=True):
                     if not is_stored and status != "not_stored":
                         self._requests[running.request].failed_keys.add(key)
-            if self._published_chunks:
-                statuses = zip(running.keys, results.statuses, strict=True)
-                self._published_chunks.record_removed(key for key, status in statuses if status == "not_stored")
 
     def _finish(self, transfer: TierTransfer) -> None:
         """Queues the result of a job of vLLM for `take_finished_jobs`, after all of its chunks have a result.
@@ -543,8 +524,6 @@ class ChunkStore:
             self._record_load(transfer, transferred_keys)
         elif transferred_keys:
             self._lost_saves.record_success()
-            if self._published_chunks:
-                self._published_chunks.record_stored(transferred_keys)
         else:
             self._lost_saves.record_loss()
 

@@ -6,10 +6,8 @@ from typing import Any, ClassVar
 
 from vllm.config import get_current_vllm_config_or_none
 from vllm.v1.kv_offload.base import (
-    Locality,
     LookupResult,
     Medium,
-    OffloadingEvent,
     OffloadKey,
     ReqContext,
     RequestOffloadingContext,
@@ -19,12 +17,11 @@ from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
 
 from ...engine.interface import Guard, InterfaceError, require_members, require_overrides
 from ...engine.reports.problem_reporter import ProblemReporter
-from ...errors import ConfigError
 from ...patches.table import VLLM_TIER
 from ..control_calls import ControlCalls
 from ..internals.configuration import check_release
 from ..names import names_of
-from ..settings import TierSettings
+from ..settings import Settings
 from .chunk_store import ChunkStore
 from .idle_tier import IdleTier
 
@@ -50,13 +47,8 @@ class HearthTier(IdleTier):
         with self._guard:
             self._control_calls = ControlCalls(self._problems)
             check_release()
-            settings = TierSettings.read(self._options)
-            if settings.locality not in (None, "LOCAL", "REMOTE"):
-                raise ConfigError(f'locality of HearthTier is {settings.locality!r}; use "LOCAL" or "REMOTE"')
-            self.locality = Locality(settings.locality) if settings.locality else None
-            self._store = ChunkStore(
-                self._offloading_spec, self._primary_kv_view, settings, self.locality, self._guard, self._control_calls
-            )
+            settings = Settings.read(self._options)
+            self._store = ChunkStore(self._offloading_spec, self._primary_kv_view, settings, self._guard, self._control_calls)
 
     @staticmethod
     def _check_interface() -> None:
@@ -125,10 +117,6 @@ class HearthTier(IdleTier):
                 return results
         # The tier is idle after an error. The base class fails the open jobs, so that vLLM releases their host memory.
         return super().get_finished_jobs()
-
-    def take_events(self) -> Iterable[OffloadingEvent]:
-        """Returns the new KV events about stored and removed chunks, which vLLM publishes to routers."""
-        return self._store.take_events() if self._store else ()
 
     def on_request_finished(self, req_context: ReqContext) -> None:
         """Removes the state of a request. vLLM calls this after the request has ended and all of its jobs are submitted."""

@@ -41,6 +41,8 @@ DECODES = 256
 DECODE_STEPS = 288
 BUS_BYTES_PER_SECOND = 50e9
 """The speed in `cuda_runtime.c`."""
+DRIVE_BYTES_PER_SECOND = 5.5e9
+"""The assumed speed at which each rank reads from NVMe, on a host with one drive for each GPU."""
 CLIENT_COPIES = {"get_bytes_per_second": GET_BYTES_PER_SECOND, "put_bytes_per_second": PUT_BYTES_PER_SECOND}
 
 Figures = Iterator[tuple[str, float]]
@@ -128,12 +130,13 @@ class Scenarios:
             earlier_loads = [name for name in background if engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent]]
             yield "background loads that end earlier", len(earlier_loads)
 
-    def hit(self) -> Figures:
+    def hit(self, **speeds: float) -> Figures:
         """Turns with a stored prefix arrive at an engine that decodes. Lookups and claims take their measured time."""
         store = Store(
             lookup_call_seconds=LOOKUP_CALL_SECONDS,
             lookup_seconds_per_block=LOOKUP_SECONDS_PER_BLOCK,
             claim_seconds=CLAIM_SECONDS,
+            **speeds,
         )
         first_token_ms = {}
         # The first engine has the prefix in its own cache, and the second one loads it.
@@ -245,6 +248,7 @@ def main(folder: str, model: str, timing: str, *selected: str) -> None:
         "decode": scenarios.decode(),
         "urgent": scenarios.urgent(),
         "hit": scenarios.hit(),
+        "hit from NVMe": scenarios.hit(get_bytes_per_second=DRIVE_BYTES_PER_SECOND),
         "stall": scenarios.stall(),
         "contexts": scenarios.contexts(),
     }

@@ -3,8 +3,7 @@
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields, replace
-from pathlib import Path
+from dataclasses import fields
 from types import SimpleNamespace
 
 import numpy as np
@@ -21,10 +20,7 @@ from vllm.lora.request import LoRARequest
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
-    Locality,
     LookupResult,
-    Medium,
-    OffloadingEvent,
     ReqContext,
     ScheduleEndContext,
     make_offload_key,
@@ -44,11 +40,11 @@ from hearth import Client
 from hearth.engine.hints import Retention
 from hearth.engine.interface import Guard, UnsupportedError
 from hearth.engine.jobs.cutoff import SAVE_GRACE_SECONDS
-from hearth.vllm import OffloadingConnector, TierSettings
+from hearth.vllm import OffloadingConnector, Settings
 from hearth.vllm.control_calls import ControlCalls
 from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
 from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
-from hearth_testkit import start_node, until
+from hearth_testkit import until
 
 CHUNK_BYTES, BLOCK_TOKENS = 64 << 10, 16
 CHUNKS = 8
@@ -76,7 +72,6 @@ class Memory:
         addr: list[str],
         engine: VllmConfig | None = None,
         *,
-        publishes: bool = False,
         ranks: int = 1,
         is_canonical: bool = False,
         other_tiers: Iterable[dict[str, object]] = (),
@@ -87,7 +82,7 @@ class Memory:
         config = OffloadingConfig(
             groups=(OffloadingGroupConfig(tokens_per_block=BLOCK_TOKENS, layer_names=("0", "1"), group_id=0),),
             worker_kv_bytes_per_block=CHUNK_BYTES // ranks,
-            enable_kv_cache_events=publishes,
+            enable_kv_cache_events=False,
             extra_config={"cpu_bytes_to_use": CHUNKS * CHUNK_BYTES, "secondary_tiers": [tier, *other_tiers]},
             engine_id=os.urandom(8).hex(),
             model=OffloadingModelConfig("tiny", engine.model_config.dtype),
@@ -252,7 +247,7 @@ def test_a_model_is_the_same_under_any_name(memory):
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, error, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(error, match=reason):
-        ChunkStore(None, view, TierSettings.read({"addr": "127.0.0.1:1"}), None, Guard("vLLM"), None)
+        ChunkStore(None, view, Settings.read({"addr": "127.0.0.1:1"}), Guard("vLLM"), None)
 
 
 def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):
@@ -427,40 +422,6 @@ def test_a_silent_store_is_a_miss_on_time(memory, cluster):
     finally:
         for node in cluster:
             node.resume()
-
-
-def test_stored_and_lost_chunks_are_published(tmp_path):
-    node = start_node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", nvme_capacity="0")
-    memory = Memory([node.addr], publishes=True, enable_kv_events=True, locality="REMOTE")
-
-    def take_storage_events() -> list[OffloadingEvent]:
-        events = [event for event in memory.manager.take_events() if event.medium == Medium.STORAGE]
-        return [replace(event, keys=sorted(event.keys)) for event in events]
-
-    def take_events_after_misses() -> list[OffloadingEvent]:
-        request = ReqContext(os.urandom(8).hex())
-        memory.add(request)
-        assert memory.lookup(request, list(stored)) == [LookupResult.MISS] * 2
-        memory.manager.on_request_finished(request)
-        return take_storage_events()
-
-    try:
-        stored = chunks(2)
-        memory.store(ReqContext("first"), stored)
-        published = OffloadingEvent(sorted(stored), Medium.STORAGE, removed=False, locality=Locality.REMOTE)
-        assert take_storage_events() == [published]
-        # The restarted node has lost the chunks in memory, and vLLM has evicted them too.
-        node.kill()
-        memory.manager.primary_tier.reset_cache()
-        assert take_events_after_misses() == [], "a store that does not answer may still have the chunks"
-        node.begin()
-        node.wait()
-        events: list[OffloadingEvent] = []
-        until(lambda: events.extend(take_events_after_misses()) or events)
-        assert events == [OffloadingEvent(sorted(stored), Medium.STORAGE, removed=True, locality=Locality.REMOTE)]
-    finally:
-        memory.close()
-        node.kill()
 
 
 def test_hints_set_the_retention_of_chunks(memory):

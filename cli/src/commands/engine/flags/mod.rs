@@ -103,7 +103,7 @@ impl Adapter {
             }
         }
 
-        let values: [(&str, Value, &[Adapter]); 16] = [
+        let values: [(&str, Value, &[Adapter]); 14] = [
             ("revision", json!(settings.revision), ALL),
             ("lookup_timeout_ms", json!(settings.lookup_timeout_ms), ALL),
             ("load_timeout_ms", json!(settings.load_timeout_ms), ALL),
@@ -115,8 +115,6 @@ impl Adapter {
             ("staging_bytes", json!(settings.staging_bytes), ON_DEVICES),
             ("gpu_transport", json!(settings.gpu_transport), ON_DEVICES),
             ("ring_bytes", json!(settings.ring_bytes), ON_DEVICES),
-            ("enable_kv_events", json!(settings.enable_kv_events.then_some(true)), &[VllmTier]),
-            ("locality", json!(settings.locality), &[VllmTier]),
             ("prefetch_threshold", json!(settings.prefetch_threshold), &[SglangHiCache]),
             ("prefetch_timeout_base", json!(settings.prefetch_timeout_base), &[SglangHiCache]),
             (

@@ -72,6 +72,15 @@ fn add_flags_for_role(
         connectors.add(offloading_connector(bytes))?;
     }
 
+    let publishes_events = settings.kv_events_port.is_some() || command.has("kv-events-config");
+    if publishes_events && let Some(offloading) = &mut connectors.offloading {
+        // By default the events of vLLM's cache in host memory have no tokens, and Dynamo's router ignores them.
+        let has_tokens = &mut offloading[OPTIONS]["self_describing_kv_events"];
+        if has_tokens.is_null() {
+            *has_tokens = json!(true);
+        }
+    }
+
     let options = connectors.adapter().options(settings, cluster)?;
     command.add(TRANSFER_FLAG, connectors.into_config(options, role)?);
     command.forbid("no-enable-prefix-caching", "Hearth needs the hashes of that cache; remove the flag")?;
