@@ -160,9 +160,11 @@ test-indexers: python-package
 	cd tests/engines && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(INDEXERS_DIR)/venv/bin/python" -m indexers \
 		--hearthd "$(DEBUG_DIR)/hearthd" --vllm "$(INDEXERS_DIR)/vllm_kv_events.py" $(INDEXER_FLAGS)
 
-# Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex and real nodes.
+# Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex, load generators and real nodes.
 test-agents: sglang-environment
 	tests/agents/setup/install.sh "$(AGENTS_DIR)"
+	tests/agents/setup/install_load_tools.sh "$(CACHE_DIR)/load-tools" "$(VLLM_DIR)"
+	scripts/venv.sh "$(AIPERF_DIR)" bench/agents/aiperf.txt
 	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
 		SGLANG_DIR="$(SGLANG_DIR)" $(KEEP_BYTECODE) "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
@@ -248,11 +250,11 @@ test-arm64:
 		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-crc32 -p hearth-store -p hearth-fabric -p hearth-client \
 		--tests -- $(if $(filter aarch64,$(shell uname -m)),,$(addprefix --skip=,$(NOT_EMULATED))) $(TEST_FLAGS)
 
-# Tests the chart and the image on a real Kubernetes. Needs root.
-test-kubernetes: python-package
+# Tests the chart, the image and unchanged engines on a real Kubernetes. Needs root.
+test-kubernetes: sglang-environment
 	@scripts/setup.sh python dist
 	tests/kubernetes/install.sh "$(KUBERNETES_DIR)"
-	tests/kubernetes/run.sh "$(KUBERNETES_DIR)" "$(DEBUG_DIR)" python -m pytest $(PYTEST_FLAGS)
+	CACHE_DIR="$(CACHE_DIR)" tests/kubernetes/run.sh "$(KUBERNETES_DIR)" "$(DEBUG_DIR)" python -m pytest $(PYTEST_FLAGS)
 
 # Devices
 

@@ -100,6 +100,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
             Client::new(client_config(&connection)?)?;
             return commands::run_engine(output, *engine, &connection);
         }
+        Command::Connect(agent) => return commands::connect_agent(output, agent).await,
         Command::Doctor(doctor) => return commands::doctor(output, doctor, &connection).await,
         Command::Size(size) if size.has_workload() => return commands::size(output, &size),
         Command::Certs(certs) => return commands::certs(output, certs),
@@ -187,6 +188,7 @@ async fn run_with_client(
         Command::Size(_) => commands::hit_rates(client, output).await,
         // `main` and `run` handle these commands before they connect.
         Command::Run(_)
+        | Command::Connect(_)
         | Command::Doctor(_)
         | Command::Certs(_)
         | Command::Recover(_)

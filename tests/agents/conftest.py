@@ -22,6 +22,7 @@ from hearth_testkit import Node, free_port, running_cluster, until
 BINARIES = Path(os.environ["BINARIES"])
 AGENTS_DIR = Path(os.environ["AGENTS_DIR"])
 VLLM_DIR = Path(os.environ["VLLM_DIR"])
+ROOT = Path(__file__).parents[2]
 MODEL = "scripted"
 # Contains Node.js if that of the machine is too old.
 os.environ["PATH"] = f"{AGENTS_DIR}/conda/bin:{os.environ['PATH']}"
@@ -155,12 +156,16 @@ class Scripted(NamedTuple):
 
 
 @contextmanager
-def serve_scripted(folder: Path, steps: list[dict[str, Any]], *flags: str) -> Iterator[Scripted]:
-    """`steps` are the tools that the engine calls one after the other: their arguments by their names."""
+def serve_scripted(folder: Path, steps: list[dict[str, Any]], *flags: str, window_tokens: int = 0) -> Iterator[Scripted]:
+    """`steps` are the tools that the engine calls one after the other: their arguments by their names.
+
+    With `window_tokens`, the engine uses the tokenizer and the template in the folder.
+    """
     (folder / "steps.jsonl").write_text("\n".join(map(json.dumps, steps)))
     port = free_port()
     engine = f"http://127.0.0.1:{port}"
     command = [BINARIES / "examples/scripted_engine", str(port), folder, folder / "steps.jsonl"]
+    command += [str(window_tokens)] if window_tokens else []
     with serve(command, f"{engine}/v1/models", folder / "engine.log"), serve_gateway(engine, folder, *flags) as url:
         yield Scripted(url, engine)
 

@@ -1,6 +1,7 @@
 //! The command line.
 
 mod certs;
+mod connect;
 mod directory;
 mod doctor;
 mod engine;
@@ -18,6 +19,7 @@ use hearth_proto::router::KeySeries;
 use hearth_proto::{AckLevel, BlockKey, ClusterId, IdError, Layout, LayoutId, PrefixHash, hex};
 
 pub(crate) use certs::{CertificateArgs, CertsCommand};
+pub(crate) use connect::{API_KEY_VARIABLE, Agent, ConnectArgs, GatewayUrl};
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
@@ -173,6 +175,8 @@ pub(crate) enum Command {
     EngineConfig(Box<EngineConfigArgs>),
     /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
     Verify(VerifyArgs),
+    /// Starts Claude Code or Codex with the settings for the model of a gateway. Changes no file, and needs no running node.
+    Connect(ConnectArgs),
     /// Continues a cluster with one node after the majority of its voters was lost for good. Run it on a directory node,
     /// or on any node if none is left, while its hearthd is stopped.
     Recover(RecoverArgs),

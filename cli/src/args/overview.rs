@@ -3,11 +3,12 @@
 /// The heading of each group, with the name and a short summary of its commands.
 const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     (
-        "Engines",
+        "Engines and agents",
         &[
             ("run", "Start vLLM, SGLang or a worker of Dynamo with Hearth"),
             ("verify", "Prove that an engine stores a prompt, and that another loads it"),
             ("engine-config", "Print the flags for an engine inside another program"),
+            ("connect", "Start Claude Code or Codex with the model of a gateway"),
         ],
     ),
     (

@@ -20,7 +20,7 @@ pub(crate) use cluster::purge::purge;
 pub(crate) use cluster::recover::recover;
 pub(crate) use cluster::{directory, nodes, status};
 pub(crate) use doctor::doctor;
-pub(crate) use engine::{engine_config, run_engine, verify};
+pub(crate) use engine::{connect_agent, engine_config, run_engine, verify};
 pub(crate) use fabric::probe;
 pub(crate) use node::{node, upgrade};
 pub(crate) use router::{complete, explain, lookup, place};

@@ -19,6 +19,7 @@ use futures::StreamExt;
 use hearth_gateway::model::{ChatInput, Model};
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
+use tokenizers::Tokenizer;
 use tokio_util::sync::CancellationToken;
 
 /// The name of the model.
@@ -60,6 +61,9 @@ type Answers = dyn Fn(&str) -> Result<String, StatusCode> + Send + Sync;
 pub(crate) struct ScriptedEngine {
     folder: String,
     files: Arc<Model>,
+    /// The tokenizer of a real model, which replaces [`encode`].
+    tokenizer: Option<Arc<Tokenizer>>,
+    context_tokens: usize,
     answer: Arc<Answers>,
     prompts: Arc<Mutex<Vec<ScriptedRequest>>>,
     /// The number of events so far, of all answers.
@@ -94,9 +98,22 @@ impl ScriptedEngine {
         answer: impl Fn(&str) -> Result<String, StatusCode> + Send + Sync + 'static,
     ) -> (Self, u16) {
         write_model(folder);
+        Self::start_with(folder, None, CONTEXT_TOKENS, port, answer).await
+    }
+
+    /// Starts an engine with the template in `folder`. A `tokenizer` must be the one in that folder.
+    pub(crate) async fn start_with(
+        folder: &Path,
+        tokenizer: Option<Tokenizer>,
+        context_tokens: usize,
+        port: u16,
+        answer: impl Fn(&str) -> Result<String, StatusCode> + Send + Sync + 'static,
+    ) -> (Self, u16) {
         let engine = Self {
             folder: folder.display().to_string(),
             files: Arc::new(Model::load(folder).expect("valid files")),
+            tokenizer: tokenizer.map(Arc::new),
+            context_tokens,
             answer: Arc::new(answer),
             prompts: Arc::default(),
             sent: Arc::default(),
@@ -158,6 +175,18 @@ impl ScriptedEngine {
         Ok(prompt)
     }
 
+    fn encode(&self, prompt: &str) -> Vec<u64> {
+        let Some(tokenizer) = &self.tokenizer else { return encode(prompt) };
+        let encoding = tokenizer.encode_fast(prompt, false).expect("every text has tokens");
+        encoding.get_ids().iter().map(|token| u64::from(*token)).collect()
+    }
+
+    fn decode(&self, tokens: &[u64]) -> String {
+        let Some(tokenizer) = &self.tokenizer else { return decode(tokens) };
+        let tokens: Vec<u32> = tokens.iter().map(|token| *token as u32).collect();
+        tokenizer.decode(&tokens, false).expect("the tokens of a prompt")
+    }
+
     /// The requests so far.
     pub(crate) fn requests(&self) -> Vec<ScriptedRequest> {
         self.prompts.lock().clone()
@@ -165,7 +194,7 @@ impl ScriptedEngine {
 }
 
 async fn models(State(engine): State<ScriptedEngine>) -> Json<Value> {
-    let model = json!({ "id": MODEL, "root": engine.folder, "max_model_len": CONTEXT_TOKENS });
+    let model = json!({ "id": MODEL, "root": engine.folder, "max_model_len": engine.context_tokens });
     Json(json!({ "object": "list", "data": [model] }))
 }
 
@@ -190,14 +219,14 @@ fn refusal(status: StatusCode, message: &str) -> Response {
 
 async fn tokenize(State(engine): State<ScriptedEngine>, Json(body): Json<Value>) -> Response {
     match engine.render(&body) {
-        Ok(prompt) => Json(json!({ "tokens": encode(&prompt) })).into_response(),
+        Ok(prompt) => Json(json!({ "tokens": engine.encode(&prompt) })).into_response(),
         Err(message) => refusal(StatusCode::BAD_REQUEST, &message),
     }
 }
 
-async fn detokenize(Json(body): Json<Value>) -> Json<Value> {
+async fn detokenize(State(engine): State<ScriptedEngine>, Json(body): Json<Value>) -> Json<Value> {
     let tokens: Vec<u64> = serde_json::from_value(body["tokens"].clone()).expect("a list of tokens");
-    Json(json!({ "prompt": decode(&tokens) }))
+    Json(json!({ "prompt": engine.decode(&tokens) }))
 }
 
 /// Returns the message in an answer. A structured answer is always `{"answer": "TEXT"}`.
@@ -251,12 +280,12 @@ async fn complete(
         Ok(prompt) => prompt,
         Err(message) => return refusal(StatusCode::BAD_REQUEST, &message),
     };
-    let tokens = encode(&prompt);
+    let tokens = engine.encode(&prompt);
     // Like SGLang, it refuses a limit that does not fit.
-    if tokens.len() + body["max_tokens"].as_u64().unwrap_or(1) as usize > CONTEXT_TOKENS {
+    if tokens.len() + body["max_tokens"].as_u64().unwrap_or(1) as usize > engine.context_tokens {
         return refusal(
             StatusCode::BAD_REQUEST,
-            &format!("This model's maximum context length is {CONTEXT_TOKENS} tokens."),
+            &format!("This model's maximum context length is {} tokens.", engine.context_tokens),
         );
     }
     let (prompt_tokens, is_streamed) = (tokens.len(), body["stream"] == true);
@@ -274,8 +303,9 @@ async fn complete(
         Ok(answer) => answer,
         Err(status) => return refusal(status, "scripted failure"),
     };
+    let answer_tokens = if engine.tokenizer.is_some() { engine.encode(&answer).len() } else { answer.len() };
     let usage = json!({
-        "prompt_tokens": prompt_tokens, "completion_tokens": answer.len(), "total_tokens": prompt_tokens + answer.len(),
+        "prompt_tokens": prompt_tokens, "completion_tokens": answer_tokens, "total_tokens": prompt_tokens + answer_tokens,
         "prompt_tokens_details": { "cached_tokens": cached },
     });
     let message = parse_answer(&answer, is_structured);

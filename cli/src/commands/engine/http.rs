@@ -28,7 +28,13 @@ pub(crate) struct HttpEngine {
     api_key: Option<String>,
 }
 
-/// A model in the answer to `/v1/models`.
+/// The response of `/v1/models`.
+#[derive(Deserialize)]
+pub(super) struct ModelList {
+    pub(super) data: Vec<ListedModel>,
+}
+
+/// A model in a [`ModelList`].
 #[derive(Deserialize)]
 pub(super) struct ListedModel {
     pub(super) id: String,
@@ -73,10 +79,6 @@ impl HttpEngine {
 
     /// Returns the served models. Adapters follow their base model.
     pub(super) async fn models(&self) -> anyhow::Result<Vec<ListedModel>> {
-        #[derive(Deserialize)]
-        struct ModelList {
-            data: Vec<ListedModel>,
-        }
         let answer: ModelList = self.call(Method::GET, "/v1/models", None).await?;
         Ok(answer.data)
     }

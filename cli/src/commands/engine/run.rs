@@ -1,18 +1,15 @@
 //! `run`: starts an engine with the flags of Hearth, in place of this process.
 
 use std::collections::BTreeMap;
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Command;
 
 use clap::CommandFactory;
 use hearth_daemon::variables::nearest_setting;
-use serde_json::json;
 
-use super::flags::{self, ClusterAccess, CommandLine, quote_for_shell};
+use super::flags::{self, ClusterAccess, CommandLine};
+use super::launch::{Launch, VariableValue};
 use crate::args::{Arguments, ConnectionArgs, Engine, OutputFormat, RunArgs};
 use crate::exit::{BadRequest, ExitStatus};
-use crate::output;
 
 /// The shells whose `-c` takes a whole command as one word, to which no flag can be added.
 const SHELLS: [&str; 4] = ["sh", "bash", "dash", "zsh"];
@@ -37,23 +34,12 @@ pub(crate) fn run_engine(
     let cluster = ClusterAccess::new(connection.addresses(), connection.tls_dir.as_deref())?;
     flags::add_flags(engine, &args.settings, &cluster, &mut command_line)?;
     words.extend(command_line.words());
-    let variables = plugin_variables(engine);
 
-    if !args.dry_run {
-        let error = Command::new(&words[0]).args(&words[1..]).envs(&variables).exec();
-        let problem = format!("cannot start {}: {error}; activate the environment of the engine", words[0]);
-        return Err(BadRequest(problem).into());
+    let launch = Launch { words, variables: plugin_variables(engine) };
+    if args.dry_run {
+        return launch.print(format);
     }
-    if format == OutputFormat::Json {
-        output::print_json(&json!({ "command": words, "variables": variables }))?;
-        return Ok(ExitStatus::Done);
-    }
-    let mut line = String::new();
-    for (name, value) in variables {
-        line += &format!("{name}={} ", quote_for_shell(&[value]));
-    }
-    output::print_line(line + &quote_for_shell(&words));
-    Ok(ExitStatus::Done)
+    Err(launch.exec("activate the environment of the engine"))
 }
 
 /// Returns the engine that a command starts, and the number of words before the engine's arguments. Other programs may
@@ -169,7 +155,7 @@ fn intended_name<'a>(name: &str, known_names: &[&'a str]) -> Option<&'a str> {
 
 /// Returns the variables that must change for the engine. If a variable lists its plugins, the list needs that of Hearth,
 /// which reserves GPU memory before the engine sizes its cache.
-fn plugin_variables(engine: Engine) -> BTreeMap<&'static str, String> {
+fn plugin_variables(engine: Engine) -> BTreeMap<&'static str, VariableValue> {
     let name = match engine {
         Engine::Vllm | Engine::Dynamo => "VLLM_PLUGINS",
         Engine::Sglang => "SGLANG_PLUGINS",
@@ -181,5 +167,5 @@ fn plugin_variables(engine: Engine) -> BTreeMap<&'static str, String> {
         return BTreeMap::new();
     }
     plugins.push("hearth");
-    BTreeMap::from([(name, plugins.join(","))])
+    BTreeMap::from([(name, VariableValue::Text(plugins.join(",")))])
 }

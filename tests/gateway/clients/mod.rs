@@ -1,5 +1,7 @@
 //! What clients rely on: fields, stored responses, aliases, full windows, and sessions that survive invalid input.
 
+mod connect;
+
 use super::*;
 
 fn yes(_: &str) -> Result<String, StatusCode> {
@@ -16,6 +18,34 @@ fn request(path: &str, text: &str, mut fields: Value) -> Value {
     fields[name] = prompt;
     fields.as_object_mut().expect("an object").entry("model").or_insert(MODEL.into());
     fields
+}
+
+#[tokio::test]
+async fn an_unknown_model_is_reported_before_the_other_problems_of_a_request() {
+    let fixture = Fixture::start(1, yes).await;
+    for path in PATHS {
+        let mut body = request(path, "Well?", json!({ "stream": "no boolean" }));
+        assert_eq!(fixture.ask(path, &body).await.status, 400);
+        body["model"] = "gpt-5".into();
+        let reply = fixture.ask(path, &body).await;
+        assert_eq!(reply.status, 404);
+        assert!(reply.text.contains("does not exist; use one of scripted"), "{}", reply.text);
+    }
+}
+
+#[tokio::test]
+async fn a_message_has_input_tokens_even_if_its_whole_prompt_is_written_or_cached() {
+    let fixture = Fixture::start(1, yes).await;
+    let fields = json!({ "max_tokens": 9, "stream": true, "cache_control": { "type": "ephemeral" } });
+    for _ in 0..2 {
+        let events =
+            fixture.ask("/v1/messages", &request("/v1/messages", "Well?", fields.clone())).await.events();
+        let usage = &events.iter().rfind(|event| event["type"] == "message_delta").expect("an end")["usage"];
+        let counts = ["input_tokens", "cache_read_input_tokens", "cache_creation_input_tokens"]
+            .map(|name| usage[name].as_u64().expect("a count"));
+        assert!(counts[0] > 0, "{usage}");
+        assert_eq!(counts.iter().sum::<u64>(), fixture.last().tokens.len() as u64);
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,74 @@
+//! Arguments of `connect`.
+
+use std::fmt;
+use std::str::FromStr;
+
+use clap::builder::RangedU64ValueParser;
+use clap::{Args, ValueEnum};
+use reqwest::Url;
+
+/// The variable with the key for the gateway. It has no flag, because other users of a host can read command lines.
+pub(crate) const API_KEY_VARIABLE: &str = "HEARTH_API_KEY";
+
+#[derive(Debug, Args)]
+#[command(after_help = "If the gateway has API keys, put yours into the variable HEARTH_API_KEY.\n\n\
+    Examples:\n  hearth connect claude\n  \
+    hearth connect codex --gateway https://llm.example.com:7500 -- exec \"Fix the failing test\"\n  \
+    hearth connect claude --model Qwen/Qwen3-8B --dry-run")]
+pub(crate) struct ConnectArgs {
+    /// The agent to start. `claude` is Claude Code.
+    #[arg(value_enum)]
+    pub(crate) agent: Agent,
+    /// Address of hearth-gateway.
+    #[arg(long, default_value = "http://127.0.0.1:7500", value_name = "URL")]
+    pub(crate) gateway: GatewayUrl,
+    /// Name of the model. Default: the gateway's only model.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) model: Option<String>,
+    /// Size of the context window. Default: the one that the gateway reports.
+    #[arg(long, value_parser = RangedU64ValueParser::<usize>::new().range(1..=u64::from(u32::MAX)), value_name = "TOKENS")]
+    pub(crate) context_tokens: Option<usize>,
+    /// Prints the command instead of starting it.
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Your own arguments for the agent.
+    #[arg(last = true)]
+    pub(crate) arguments: Vec<String>,
+}
+
+/// An agent for which Hearth has settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Agent {
+    Claude,
+    Codex,
+}
+
+/// The address of a gateway, without `/v1` and without a final slash.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct GatewayUrl(String);
+
+impl FromStr for GatewayUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const FORM: &str = "write http://HOST:PORT or https://HOST:PORT";
+        let url = Url::parse(text).map_err(|error| format!("{error}; {FORM}"))?;
+        if !matches!(url.scheme(), "http" | "https") || url.query().is_some() || url.fragment().is_some() {
+            return Err(FORM.into());
+        }
+        if !url.username().is_empty() || url.password().is_some() {
+            return Err(format!("put the key into the variable {API_KEY_VARIABLE}, and {FORM}"));
+        }
+        Ok(Self(format!(
+            "{}{}",
+            url.origin().ascii_serialization(),
+            url.path().trim_end_matches('/').trim_end_matches("/v1")
+        )))
+    }
+}
+
+impl fmt::Display for GatewayUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
