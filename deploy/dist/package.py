@@ -27,6 +27,8 @@ ROOT = HERE.parent.parent
 IMAGE_PROGRAMS = ("hearthd", "hearth", "hearth-gateway")
 PROGRAMS = (*IMAGE_PROGRAMS, "hearth-bench")
 MODULE = "lib_hearth.so"
+MOUNT = "opt/hearth"
+"""The directory of the image and of the Debian package that an engine's container mounts."""
 CRATES = ("hearth", "hearth-python")
 DESCRIPTION = "Cluster-wide KV cache for LLM inference engines"
 ELF_MACHINES = {62: "x86_64", 183: "aarch64"}
@@ -67,6 +69,13 @@ def install(source: Path, destination: Path) -> None:
     destination.parent.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(source, destination)
     destination.chmod(0o755 if os.access(source, os.X_OK) else 0o644)
+
+
+def copy_package(package: Path, tree: Path) -> None:
+    """Copies the source of a Python package into `tree`. Every user can read the copy, whatever the modes in the clone are."""
+    for file in package.rglob("*"):
+        if file.is_file() and "__pycache__" not in file.parts and file.suffix != ".so":
+            install(file, tree / file.relative_to(package.parent))
 
 
 def read_architecture(program: Path) -> str:
@@ -112,22 +121,25 @@ class Release:
     def write_wheel(self) -> str:
         """Writes a wheel with the Python packages, and with the programs as their scripts. Returns the name of its file."""
         tree = self.work / "wheel"
-        source = ROOT / "python"
-        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
-        # In the names of a wheel's files, a hyphen separates the fields.
-        name = f"{project['name'].replace('-', '_')}-{self.version}"
-
-        for package in (source / "hearth", ROOT / "bench/agents/hearth_agents", ROOT / "testkit/python/hearth_testkit"):
-            shutil.copytree(package, tree / package.name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
-        install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
+        name = self._install_package(tree)
+        for package in (ROOT / "bench/agents/hearth_agents", ROOT / "testkit/python/hearth_testkit"):
+            copy_package(package, tree)
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)
-        tag = self._write_dist_info(tree / f"{name}.dist-info", project, readme=(source / "README.md").read_text())
+        tag = self._write_wheel_tag(tree / f"{name}.dist-info")
         run(sys.executable, "-m", "wheel", "pack", tree, "--dest-dir", self.output)
         return f"{name}-{tag}.whl"
 
-    def _write_dist_info(self, info: Path, project: dict[str, Any], readme: str) -> str:
-        """Writes the wheel's metadata into the folder `info`, and returns its tag. `project` is from `pyproject.toml`."""
+    def _install_package(self, tree: Path) -> str:
+        """Puts the package `hearth` and its metadata into `tree`. Returns the name and the version, as in a wheel's name."""
+        source = ROOT / "python"
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        copy_package(source / "hearth", tree)
+        install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
+
+        # In the names of a wheel's files, a hyphen separates the fields.
+        name = f"{project['name'].replace('-', '_')}-{self.version}"
+        info = tree / f"{name}.dist-info"
         install(ROOT / "LICENSE", info / "licenses/LICENSE")
         metadata = [
             "Metadata-Version: 2.4",
@@ -140,13 +152,30 @@ class Release:
             *(f"Classifier: {classifier}" for classifier in project["classifiers"]),
             "Description-Content-Type: text/markdown",
         ]
-        (info / "METADATA").write_text("\n".join(metadata) + "\n\n" + readme)
+        (info / "METADATA").write_text("\n".join(metadata) + "\n\n" + (source / "README.md").read_text())
 
         entry_points = configparser.ConfigParser()
         entry_points.read_dict(project["entry-points"])
         with (info / "entry_points.txt").open("w") as file:
             entry_points.write(file)
+        return name
 
+    def install_mount(self, tree: Path) -> None:
+        """Puts the files into `tree` that give Hearth to an engine whose `PYTHONPATH` has that directory."""
+        install(ROOT / "python/mount/sitecustomize.py", tree / "sitecustomize.py")
+        install(self.binaries / "hearth", tree / "bin/hearth")
+        self._install_package(tree / "packages")
+
+    def _install_programs(self, root: Path, programs: tuple[str, ...]) -> None:
+        """Puts the programs and `MOUNT` into a root directory. The program `hearth` is a link into `MOUNT`."""
+        self.install_mount(root / MOUNT)
+        for program in programs:
+            if program != "hearth":
+                install(self.binaries / program, root / "usr/bin" / program)
+        (root / "usr/bin/hearth").symlink_to(f"../../{MOUNT}/bin/hearth")
+
+    def _write_wheel_tag(self, info: Path) -> str:
+        """Writes the file `WHEEL` into the metadata directory `info`, and returns the wheel's tag."""
         if "libstdc++6" in self.libraries:
             platform = "linux"
         else:
@@ -159,13 +188,12 @@ class Release:
     def write_deb(self) -> None:
         """Writes a Debian package with the programs, the systemd unit and its settings."""
         tree = self.work / "deb"
-        for program in PROGRAMS:
-            install(self.binaries / program, tree / "usr/bin" / program)
+        self._install_programs(tree, PROGRAMS)
         install(HERE / "hearthd.service", tree / "usr/lib/systemd/system/hearthd.service")
         install(HERE / "hearthd.toml", tree / "etc/hearth/hearthd.toml")
         install(ROOT / "README.md", tree / "usr/share/doc/hearth/README.md")
         install(ROOT / "LICENSE", tree / "usr/share/doc/hearth/copyright")
-        size_kb = sum(file.stat().st_size for file in tree.rglob("*")) // 1024
+        size_kb = sum(file.lstat().st_size for file in tree.rglob("*")) // 1024
 
         shutil.copytree(HERE / "debian", tree / "DEBIAN")
         (tree / "DEBIAN/conffiles").write_text("/etc/hearth/hearthd.toml\n")
@@ -188,9 +216,10 @@ class Release:
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, self.output)
 
     def write_tarball(self) -> None:
-        """Writes the programs and their systemd unit as a tarball, for distributions without dpkg."""
+        """Writes the programs, their systemd unit and the files of `MOUNT` as a tarball, for distributions without dpkg."""
         name = f"hearth-{self.version}-linux-{self.architecture}"
         tree = self.work / "tarball" / name
+        self.install_mount(tree)
         for program in PROGRAMS:
             install(self.binaries / program, tree / "bin" / program)
         for file in (HERE / "hearthd.service", HERE / "hearthd.toml", ROOT / "README.md", ROOT / "LICENSE"):
@@ -234,8 +263,7 @@ class Release:
 
     def _install_hearth(self, tree: Path, bill: Path) -> None:
         """Adds the programs, their folders and their user to the root folder of the image."""
-        for program in IMAGE_PROGRAMS:
-            install(self.binaries / program, tree / "usr/bin" / program)
+        self._install_programs(tree, IMAGE_PROGRAMS)
         install(bill, tree / "usr/share/doc/hearth/sbom.cdx.json")
         install(ROOT / "LICENSE", tree / "usr/share/doc/hearth/copyright")
 

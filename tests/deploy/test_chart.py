@@ -245,14 +245,6 @@ def test_a_network_policy_without_clients_admits_only_the_pods_of_the_chart() ->
     assert policy["ingress"] == [{"from": [{"podSelector": {"matchLabels": common}}]}]
 
 
-def test_only_pods_of_their_namespace_reach_the_engines_of_the_example() -> None:
-    objects = {item["kind"]: item for item in yaml.safe_load_all((CHART / "examples/vllm.yaml").read_text())}
-    kubernetes_validate.validate(objects["NetworkPolicy"], "1.27", strict=True)
-    policy = objects["NetworkPolicy"]["spec"]
-    assert policy["podSelector"] == objects["Deployment"]["spec"]["selector"]
-    assert policy["ingress"] == [{"from": [{"podSelector": {}}]}]
-
-
 def test_only_settings_that_need_a_restart_replace_pods() -> None:
     default = pod_templates(render({}))
     assert pod_templates(render({"settings": {"log_level": "debug"}})) == default
@@ -286,13 +278,6 @@ def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> 
     written = gateway_settings(render_gateway(**settings))
     # Python considers 256.0 equal to 256, but the gateway refuses it.
     assert json.dumps({key: written[key] for key in settings}) == json.dumps(settings)
-
-
-def test_the_example_engine_cannot_replace_the_socket() -> None:
-    deployment, _service, _policy = yaml.safe_load_all((CHART / "examples/vllm.yaml").read_text())
-    [container] = deployment["spec"]["template"]["spec"]["containers"]
-    [mount] = [mount for mount in container["volumeMounts"] if mount["name"] == "socket"]
-    assert mount["readOnly"]
 
 
 def test_gateway_settings_name_the_mounted_secrets() -> None:

@@ -67,8 +67,10 @@ def example_pod(name: str) -> dict:
     [container] = spec["containers"]
     for key in ("command", "readinessProbe", "resources"):
         del container[key]
-    container["volumeMounts"] = [mount for mount in container["volumeMounts"] if mount["name"] != "cache"]
-    spec["volumes"] = [volume for volume in spec["volumes"] if volume["name"] != "cache"]
+    del spec["initContainers"]
+    container["env"] = [variable for variable in container["env"] if variable["name"] != "PYTHONPATH"]
+    container["volumeMounts"] = [mount for mount in container["volumeMounts"] if mount["name"] not in ("cache", "hearth")]
+    spec["volumes"] = [volume for volume in spec["volumes"] if volume["name"] not in ("cache", "hearth")]
     return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec}
 
 

@@ -1,4 +1,5 @@
-# vLLM engines that share their prompts through Hearth. docs/operations/kubernetes.md explains how to use this file.
+# vLLM engines that share their prompts through Hearth: the stock image, with the parts of patch.yaml.
+# docs/operations/engine-images.md explains how to use this file.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: vllm, namespace: hearth}
@@ -15,32 +16,46 @@ spec:
       securityContext:
         # The group that may open the node's socket. Root may without it.
         supplementalGroups: [65532]
+      initContainers:
+        - name: hearth
+          image: registry.example.com/hearth:0.2.0
+          command: [cp, -R, /opt/hearth/., /mnt]
+          resources:
+            limits: {cpu: 500m, memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            readOnlyRootFilesystem: true
+          volumeMounts:
+            - {name: hearth, mountPath: /mnt}
       containers:
         - name: vllm
-          image: registry.example.com/vllm-with-hearth
-          command: [hearth, run, --, vllm, serve, Qwen/Qwen3-8B]
-          # The addresses of the cluster, and the folders of the socket and the certificate. Add further settings as `env`.
-          envFrom:
-            - configMapRef: {name: hearth-engine}
-          env:
-            # A host of the gateway's `media_hosts` must not lead the engine to another address.
-            - {name: VLLM_MEDIA_URL_ALLOW_REDIRECTS, value: "0"}
+          image: vllm/vllm-openai:v0.36.0
+          command: [vllm, serve, Qwen/Qwen3-8B]
           ports:
             - {name: http, containerPort: 8000}
           readinessProbe:
             httpGet: {path: /health, port: http}
+            timeoutSeconds: 5
           resources:
             limits: {nvidia.com/gpu: 1}
+          env:
+            - {name: PYTHONPATH, value: /opt/hearth}
+            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
+            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+            - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
+            # A host of the gateway's `media_hosts` must not lead the engine to another address.
+            - {name: VLLM_MEDIA_URL_ALLOW_REDIRECTS, value: "0"}
           volumeMounts:
-            # An engine that could write here could replace the socket of the other engines on its host.
-            - {name: socket, mountPath: /run/hearth, readOnly: true}
-            - {name: tls, mountPath: /etc/hearth/tls, readOnly: true}
+            - {name: hearth, mountPath: /opt/hearth, readOnly: true}
+            - {name: hearth-socket, mountPath: /run/hearth, readOnly: true}
+            - {name: hearth-tls, mountPath: /etc/hearth/tls, readOnly: true}
             - {name: cache, mountPath: /root/.cache}
             - {name: shm, mountPath: /dev/shm}
       volumes:
-        # The path is /run/hearth-NAMESPACE, with the namespace of the chart.
-        - {name: socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}
-        - {name: tls, secret: {secretName: hearth-engine-default}}
+        - {name: hearth, emptyDir: {}}
+        - {name: hearth-socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}
+        - {name: hearth-tls, secret: {secretName: hearth-engine-default, optional: true}}
         # Keeps the model's files and Hearth's digests of them, so that a new pod neither downloads nor hashes them again.
         - {name: cache, hostPath: {path: /mnt/nvme/vllm-cache, type: DirectoryOrCreate}}
         # The processes of vLLM need more shared memory than the 64 MiB of a container.
