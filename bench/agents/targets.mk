@@ -22,8 +22,8 @@ faults-environment: peers-environment
 agents: peers-environment
 	$(HEARTH_AGENTS) demo $(FLAGS)
 
-bench-agents: release-python-package peers-environment
-	@scripts/setup.sh mooncake
+# Needs root, unless FLAGS leaves out the stores that share files: --stores none hearth mooncake.
+bench-agents: release-python-package faults-environment
 	$(HEARTH_AGENTS) compare $(FLAGS)
 
 bench-overload: release-python-package peers-environment

@@ -6,12 +6,9 @@ import random
 import string
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-
-import psutil
 
 from hearth_testkit import free_port
 
@@ -34,8 +31,6 @@ CPU_ENVIRONMENT = {
     "VLLM_HOST_IP": "127.0.0.1",
 }
 CPU_OPTIONS = ["--dtype=float32", "--enforce-eager", "--max-num-seqs=16", "--distributed-executor-backend=uni"]
-PYTORCH_THREADS = ("gloo_tcp_loop", "pt_gloo_runloop")
-"""Threads that poll in every engine, also without a store."""
 WARM_UP_TOKENS = 300
 """Length of an engine's first prompts, with which it compiles kernels and connects to its store."""
 TEMPLATE = """\
@@ -91,48 +86,18 @@ class Engine:
         """Returns a counter of the engine's `/metrics`, named without its prefix and suffix."""
         return sum_metric(fetch(f"{self.url}/metrics"), f"vllm:{name}_total")
 
-    def read_meter(self) -> "MeterReading":
-        """Returns what the meter has recorded. Without a meter, all figures are zero."""
-        reading = MeterReading()
-        if not self.meter_file.exists():
-            return reading
-        # The engine may be writing the last line.
-        *lines, _incomplete = self.meter_file.read_text().split("\n")
-        for line in lines:
-            step = json.loads(line)
-            reading.computed_tokens.update(step["tokens"])
-            reading.method_cpu_s = step["cpu_s"]
-            reading.process_id = step["process_id"]
-        return reading
+    def read_computed_tokens(self) -> Counter[str]:
+        """Returns the tokens that the model has computed, by vLLM's id of their request; none without a meter.
 
-    def read_connector_cpu_seconds(self) -> float:
-        """Returns the processor time of the connector's methods and threads; 0 without a meter.
-
-        All threads of the connector's process count, except the one that runs the model and those of `PYTORCH_THREADS`.
+        They do not include the last token of an answer.
         """
-        reading = self.read_meter()
-        if reading.process_id is None:
-            return 0.0
-        process = psutil.Process(reading.process_id)
-        # The total includes the threads that have ended.
-        total = process.cpu_times()
-        cpu_s = total.user + total.system
-        for thread in process.threads():
-            with suppress(psutil.NoSuchProcess):
-                if thread.id == process.pid or psutil.Process(thread.id).name() in PYTORCH_THREADS:
-                    cpu_s -= thread.user_time + thread.system_time
-        return reading.method_cpu_s + cpu_s
-
-
-@dataclass
-class MeterReading:
-    """The work of an engine since its start."""
-
-    computed_tokens: Counter[str] = field(default_factory=Counter)
-    """The tokens that the model has computed, by vLLM's id of their request. They lack the last token of an answer."""
-    method_cpu_s: float = 0.0
-    """Processor time within the methods of the connector."""
-    process_id: int | None = None
+        tokens: Counter[str] = Counter()
+        if self.meter_file.exists():
+            # The engine may be writing the last line.
+            *lines, _incomplete = self.meter_file.read_text().split("\n")
+            for line in lines:
+                tokens.update(json.loads(line))
+        return tokens
 
 
 @dataclass

@@ -53,14 +53,9 @@ class Site:
 
 
 def create_loopback_site(cleanup: ExitStack, host_count: int) -> Site:
-    """Creates hosts that differ in their loopback address. Their shared folder is a local one. `cleanup` ends their processes."""
+    """Creates hosts that differ in their loopback address. `cleanup` ends their processes."""
     clients = Host("127.0.0.1", cleanup.enter_context(Processes()))
-    clients.shared_folder = clients.disk
-    hosts = []
-    for index in range(host_count):
-        host = Host(f"127.0.0.{index + 1}", cleanup.enter_context(Processes()))
-        host.shared_folder = clients.shared_folder
-        hosts.append(host)
+    hosts = [Host(f"127.0.0.{index + 1}", cleanup.enter_context(Processes())) for index in range(host_count)]
     return Site(hosts, clients)
 
 

@@ -6,7 +6,7 @@ import time
 import uuid
 from dataclasses import replace
 from itertools import cycle
-from typing import Any
+from typing import Any, ClassVar
 
 from aiohttp import ClientSession
 
@@ -146,20 +146,29 @@ class VllmRouter(Router):
     """vllm-router with its policy `cache_aware`. It knows only the engines of its start."""
 
     name = "vllm-router"
+    # With the default threshold, all sessions with common instructions stay on one engine.
+    _settings: tuple[str, ...] = ("--balance-abs-threshold", "1")
 
     def _start(self) -> None:
         addresses = ("--host", "127.0.0.1", "--port", self._port, "--prometheus-port", free_port())
-        # With the default threshold, all sessions with common instructions stay on one engine.
-        policy = ("--policy", "cache_aware", "--balance-abs-threshold", 1, "--log-level", "warning")
+        policy = (*self._settings, "--log-level", "warning")
         urls = [engine.url for engine in self._group.engines]
         self._processes.start("router", "vllm-router", *addresses, *policy, "--worker-urls", *urls)
         self._processes.wait_for_url("router", f"{self.url}/v1/models")
+
+
+class DefaultVllmRouter(VllmRouter):
+    """vllm-router without any setting."""
+
+    name = "vllm-router with its defaults"
+    _settings = ()
 
 
 class DynamoRouter(Router):
     """Dynamo's KV router as a service. The client takes the place of Dynamo's frontend, and its tokenization is not timed."""
 
     name = "Dynamo"
+    _variables: ClassVar[dict[str, str]] = {}
 
     def follow(self, *indexes: int) -> None:
         for index in indexes:
@@ -209,5 +218,12 @@ class DynamoRouter(Router):
         self._urls: list[str] = []
         """The engine of each worker that was ever registered, by the worker's id."""
         self.has_found_blocks = False
-        self._processes.start("dynamo", sys.executable, "-m", "dynamo.select_service", "--port", self._port)
+        self._processes.start("dynamo", sys.executable, "-m", "dynamo.select_service", "--port", self._port, **self._variables)
         self._processes.wait_for_url("dynamo", f"{self.url}/health")
+
+
+class TunedDynamoRouter(DynamoRouter):
+    """Dynamo's router with settings for a store from which every worker can load."""
+
+    name = "Dynamo with credit 0.1 and prefill scale 16"
+    _variables: ClassVar[dict[str, str]] = {"DYN_ROUTER_KV_OVERLAP_SCORE_CREDIT": "0.1", "DYN_ROUTER_PREFILL_LOAD_SCALE": "16"}

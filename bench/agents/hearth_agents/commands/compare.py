@@ -1,6 +1,7 @@
 """Hearth against its peers and no store on a good day: default settings, two hosts, and no fault of the store.
 
 The sessions exceed the caches of the engines and the memory of the store. Each run has new processes and the same requests.
+Stores that share files between hosts have them on a network file system, so that the blocks of every store cross the network.
 Halfway through, one engine is killed and restarted, and one is added. The sessions and the clock pause meanwhile, so that the
 time to load a model is in no figure. A call continues the report of an earlier one with the same options and releases.
 """
@@ -25,7 +26,8 @@ from aiohttp import ClientError, ClientSession
 
 from .. import RunError, log, time_limit
 from ..engines import EngineGroup, read_kv_bytes_per_token, write_tiny_model
-from ..network import create_loopback_site
+from ..file_server import share_folder
+from ..network import Network, Site, create_loopback_site
 from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter
 from ..sessions import BLOCK_TOKENS, Answer, SessionShape, Turn, load_tokenizer, open_client, percentile, replay_infinite_cache
 from ..stores import GIB, Store, StoreSettings
@@ -41,7 +43,6 @@ COLUMNS = {
     "computed tokens": ("computed_tokens", "{:,.0f}"),
     "first token, p50 (ms)": ("first_token_p50_ms", "{:,.0f}"),
     "p99 (ms)": ("first_token_p99_ms", "{:,.0f}"),
-    "processor time (s/GB)": ("cpu_s_per_gb", "{:.2f}"),
 }
 """The name of a figure and its format, by the title of its column."""
 
@@ -75,11 +76,9 @@ class Measurement:
 
 
 def read_work(group: EngineGroup) -> Counter[str]:
-    """Returns the work of the store and the engines since they have started."""
+    """Returns the work of the engines since they have started."""
     return Counter(
-        store_cpu_ms=round(1_000 * group.store.read_cpu_seconds()),
-        connector_cpu_ms=round(1_000 * sum(engine.read_connector_cpu_seconds() for engine in group.engines)),
-        model_tokens=sum(engine.read_meter().computed_tokens.total() for engine in group.engines),
+        model_tokens=sum(engine.read_computed_tokens().total() for engine in group.engines),
         loaded_tokens=int(sum(engine.read_counter("external_prefix_cache_hits") for engine in group.engines)),
     )
 
@@ -100,13 +99,11 @@ class Comparison:
         infinite_cache = replay_infinite_cache(prompts)
         self.prompt_tokens = sum(map(len, prompts))
         self.infinite_tokens = infinite_cache.computed_tokens
-        self._working_set_tokens = infinite_cache.stored_tokens
-        self._token_bytes = read_kv_bytes_per_token(self._model)
-        self.working_set_bytes = self._working_set_tokens * self._token_bytes
+        self.working_set_bytes = infinite_cache.stored_tokens * read_kv_bytes_per_token(self._model)
         self._context_tokens = max(map(len, prompts)) + options.answer_tokens
 
         # The engine that is added halfway through has its share too.
-        engine_tokens = self._working_set_tokens * options.cache_percent / 100 / (options.engines + 1)
+        engine_tokens = infinite_cache.stored_tokens * options.cache_percent / 100 / (options.engines + 1)
         self._cache_tokens = math.ceil(engine_tokens / BLOCK_TOKENS) * BLOCK_TOKENS
         if self._cache_tokens < self._context_tokens:
             raise RunError(
@@ -132,10 +129,6 @@ class Comparison:
         if sum(answer.prompt_tokens for answer in answers) != self.prompt_tokens:
             raise RunError("the engines have rendered other prompts than the model's template: remove --chat-template")
 
-        # Each store moves the tokens that engines load, and must keep the same new ones.
-        work = measurement.work
-        moved_gb = (work["loaded_tokens"] + self._working_set_tokens) * self._token_bytes / 1e9
-        cpu_s = (work["store_cpu_ms"] + work["connector_cpu_ms"]) / 1_000
         times_ms = [1_000 * answer.first_token_s for answer in answers]
         return {
             "computed_tokens": self._count_computed_tokens(setup, measurement),
@@ -143,8 +136,7 @@ class Comparison:
             "first_token_p50_ms": round(percentile(times_ms, 50), 1),
             "first_token_p99_ms": round(percentile(times_ms, 99), 1),
             "requests_per_s": round(len(answers) / measurement.serving_s, 2),
-            "cpu_s_per_gb": round(cpu_s / moved_gb, 3),
-            **work,
+            **measurement.work,
             "answers": [answer.text for answer in answers],
         }
 
@@ -156,6 +148,19 @@ class Comparison:
         answer_tokens = len(measurement.answers) * (self._options.answer_tokens - 1)
         return measurement.work["model_tokens"] - answer_tokens
 
+    def _create_site(self, cleanup: ExitStack, setup: Setup) -> Site:
+        """Creates the hosts. If one store needs a file server, all stores get network namespaces, which need root."""
+        if not any(STORES[name].uses_shared_folder for name in self._options.stores):
+            return create_loopback_site(cleanup, HOST_COUNT)
+        network = Network(cleanup)
+        hosts = [network.add_host() for _ in range(HOST_COUNT)]
+        if setup.store.uses_shared_folder:
+            file_server = network.add_host()
+            share_folder(cleanup, file_server, hosts)
+            # The benchmark counts the files without the network.
+            network.clients.shared_folder = file_server.shared_folder
+        return Site(hosts, network.clients)
+
     def _serve_sessions(self, setup: Setup) -> Measurement:
         """Runs all sessions on new processes. Halfway through, restarts the first engine and adds one."""
         options = self._options
@@ -165,7 +170,7 @@ class Comparison:
         )
         measurement = Measurement()
         with ExitStack() as cleanup:
-            store = setup.store(create_loopback_site(cleanup, HOST_COUNT), settings)
+            store = setup.store(self._create_site(cleanup, setup), settings)
             store.start()
             group = EngineGroup(
                 store, self._model, self._cache_tokens, self._context_tokens, options.engine_option, has_meters=True
@@ -253,9 +258,6 @@ def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: d
         figures = no_figures
         if ended:
             figures = [format_median([run[name] for run in ended], template) for name, template in COLUMNS.values()]
-        if setup.store is Store:
-            # The last column is the processor time of a store.
-            figures = [*figures[:-1], "–"]
         rows.append([f"{setup.store.name}, {setup.router.name}", str(len(ended)), *figures, "; ".join(errors)])
     for name, reason in missing_stores.items():
         rows.append([STORES[name].name, "0", *no_figures, reason])

@@ -21,13 +21,30 @@ from aiohttp import ClientSession
 from .. import RunError, log
 from ..engines import EngineGroup, read_kv_bytes_per_token, write_tiny_model
 from ..network import create_loopback_site
-from ..routers import DynamoRouter, HearthGateway, Router, SmgRouter, StickyRouter, VllmRouter
+from ..routers import (
+    DefaultVllmRouter,
+    DynamoRouter,
+    HearthGateway,
+    Router,
+    SmgRouter,
+    StickyRouter,
+    TunedDynamoRouter,
+    VllmRouter,
+)
 from ..sessions import BLOCK_TOKENS, Answer, RefusedError, SessionShape, Turn, load_tokenizer, open_client, percentile
 from ..stores import MIB, StoreSettings
 from ..stores.catalog import STORES, find_release
 from ..tables import format_table
 
-ROUTERS = {"gateway": HearthGateway, "vllm-router": VllmRouter, "sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
+ROUTERS = {
+    "gateway": HearthGateway,
+    "vllm-router": VllmRouter,
+    "sticky": StickyRouter,
+    "smg": SmgRouter,
+    "dynamo": DynamoRouter,
+    "dynamo-tuned": TunedDynamoRouter,
+    "vllm-router-defaults": DefaultVllmRouter,
+}
 CACHED_PROMPTS = 3
 """The longest prompts that fit into the cache of an engine."""
 STEPS_PER_PROMPT = 12
@@ -196,7 +213,7 @@ def run(options: Namespace, folder: Path) -> None:
             flags = [f"--max-num-batched-tokens={context_tokens // STEPS_PER_PROMPT}", *options.engine_option]
             group = EngineGroup(store, model, CACHED_PROMPTS * context_tokens, context_tokens, flags)
             group.start(group.add(options.engines))
-            sessions = SessionSource(shape, model, has_tokens=router_type is DynamoRouter)
+            sessions = SessionSource(shape, model, has_tokens=issubclass(router_type, DynamoRouter))
             results = asyncio.run(sweep(router_type(group), group, sessions, session_counts, options))
 
         for result in results:

@@ -13,9 +13,10 @@ from itertools import cycle
 from pathlib import Path
 
 from ...engines import Engine, EngineGroup
+from ...file_server import share_folder
 from ...network import Host, Network, Site
 from ...stores import MIB, Store, StoreSettings
-from .disks import mount_disk, share_folder
+from .disks import mount_disk
 from .oracle import (
     ANSWER_TOKENS,
     CACHE_TOKENS,
@@ -59,7 +60,7 @@ class Reply:
 
     def count_cached_tokens(self) -> int:
         """Returns the tokens of the prompt that the model has not computed."""
-        steps = self.engine.read_meter().computed_tokens
+        steps = self.engine.read_computed_tokens()
         computed_tokens = sum(count for engine_id, count in steps.items() if self.request_id in engine_id)
         # An engine without a store has no meter, and its own cache has lost the first turn.
         if self.error or computed_tokens == 0:

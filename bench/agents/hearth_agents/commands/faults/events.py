@@ -8,11 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ... import RunError
+from ...file_server import FILE_SERVER
 from ...network import limit_link
 from ...processes import fetch
 from ...stores import OTHER_TENANT, Deployment, Store
 from .cluster import BLOCK_DISK_BYTES, HOST_COUNT, MEMORY_BYTES, SURVIVOR_DISK_BYTES, Cluster
-from .disks import FILE_SERVER, damage_files, fill_disk
+from .disks import damage_files, fill_disk
 from .oracle import FIRST_TURN_TOKENS, OTHER_SETTINGS, SECOND_TURN_TOKENS, STORED_TOKENS, Variant, generate_prompt, generate_turn
 
 SLOW_LINK_MBIT = 20
