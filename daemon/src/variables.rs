@@ -8,8 +8,8 @@ use clap::Command;
 /// The variables that `hearth` and the client libraries read, and `hearthd` does not. They often share one environment.
 const CLIENT_VARIABLES: &[&str] = &[
     "HEARTH_ADDR",
+    "HEARTH_API_KEY",
     "HEARTH_DEADLINE_MS",
-    "HEARTH_ENABLE_KV_EVENTS",
     "HEARTH_ENGINE_API_KEY",
     "HEARTH_GPU_TRANSPORT",
     "HEARTH_HARMLESS",
@@ -18,7 +18,6 @@ const CLIENT_VARIABLES: &[&str] = &[
     "HEARTH_KV_EVENTS_PORT",
     "HEARTH_LINKER",
     "HEARTH_LOAD_TIMEOUT_MS",
-    "HEARTH_LOCALITY",
     "HEARTH_LOOKUP_TIMEOUT_MS",
     "HEARTH_PREFETCH_THRESHOLD",
     "HEARTH_PREFETCH_TIMEOUT_BASE",

@@ -42,32 +42,32 @@ def find_engine_command() -> "list[str]":
         with open("/proc/self/cmdline", "rb") as file:
             words = os.fsdecode(file.read()).split("\0")[:-1]
         module = words[-len(arguments) - 1]
-        module = module[2:] if module.startswith("-m") else module
+        module = module.partition("m")[2] if module.startswith("-") else module
         is_engine = module.startswith(ENGINE_MODULES) and (".cli." not in module or arguments[:1] == ["serve"])
         return ["python", "-m", module, *arguments] if is_engine else []
     is_engine = os.path.basename(program) in ENGINE_PROGRAMS and arguments[:1] == ["serve"]
     return [os.path.basename(program), *arguments] if is_engine else []
 
 
-def add_package() -> str:
-    """Makes the mounted package importable. Returns the directory of an installed release that it precedes, if there is one.
+def find_installed_release() -> str:
+    """Returns the directory of the package `hearth` that the image has, or an empty string.
 
     Raises:
-        UnusableError: Python is too old, or the name `hearth` belongs to another package.
+        UnusableError: The name belongs to another package.
     """
-    if sys.version_info < PYTHON_VERSION_MIN:
-        raise UnusableError(f"its Python is {sys.version.split()[0]}; use an image with Python 3.11 or newer")
     installed = find_spec("hearth")
     # A directory without a module, such as a mount point, is no package.
     if installed is None or installed.origin is None:
-        sys.path.append(PACKAGES)
         return ""
     directory = os.path.dirname(installed.origin)
     if not os.path.exists(os.path.join(directory, "_hearth.abi3.so")):
         raise UnusableError(f"{installed.origin} is another project with the name hearth; uninstall or rename it")
-    # The flags of the mounted `hearth run` are for the package of the same release.
-    sys.path.insert(0, PACKAGES)
     return directory
+
+
+def has_adapter(command: "list[str]") -> bool:
+    """Returns whether a command has Hearth's flags already, in JSON or as a value of its own."""
+    return any(f'"{adapter}"' in word or word.rpartition("=")[2] == adapter for word in command for adapter in ADAPTERS)
 
 
 def add_flags(command: "list[str]") -> None:
@@ -112,14 +112,19 @@ def add_hearth() -> None:
     command = []
     try:
         command = find_engine_command()
-        installed_directory = add_package()
-        if not command:
+        if sys.version_info < PYTHON_VERSION_MIN:
+            raise UnusableError(f"its Python is {sys.version.split()[0]}; use an image with Python 3.11 or newer")
+        # The flags and the package must be from the same release.
+        installed_directory = find_installed_release()
+        if installed_directory and has_adapter(command):
+            remove_package()
+            log(f"this engine has Hearth's flags already, and keeps the package in {installed_directory}")
             return
-        if installed_directory:
-            log(f"this engine uses the package in {PACKAGES}, and not the one that is installed in {installed_directory}")
-        if not any(adapter in word for word in command for adapter in ADAPTERS):
+        sys.path.insert(0 if installed_directory else len(sys.path), PACKAGES)
+        if command and not has_adapter(command):
             add_flags(command)
-            log(f"added the flags of `hearth run` from {DIRECTORY}")
+            note = f", with its package instead of the one in {installed_directory}" if installed_directory else ""
+            log(f"added the flags of `hearth run` from {DIRECTORY}{note}")
     except Exception as error:
         if command:
             remove_package()

@@ -20,7 +20,7 @@ import importlib.util, json, os, sys
 found = {name: getattr(importlib.util.find_spec(name), "origin", None) for name in ("hearth", "packages")}
 print(json.dumps({"arguments": sys.argv[1:], "variables": dict(os.environ), "path": sys.path, **found}))
 """
-SERVE = ["serve", "m", "--port", "9"]
+SERVE = ["serve", "/models/hearth.vllm-tuned", "--port", "9"]
 WITHOUT_HEARTH = "hearth: warning: the engine starts without Hearth, because "
 
 
@@ -85,12 +85,12 @@ def test_an_engine_gets_the_flags_and_variables_of_hearth_run(image: Image):
 )
 def test_only_the_modules_of_engines_get_flags(image: Image, module: str, arguments: list[str], adapter: str | None):
     image.write(module.replace(".", "/") + ".py", ENGINE)
-    for start in (["-m", module], ["-u", "-X", "utf8", f"-m{module}"]):
+    for start in (["-m", module], ["-X", "utf8", f"-um{module}"]):
         process, log = image.run(*start, *arguments)
         assert process["hearth"], "a worker of Ray needs the package too"
         assert process["arguments"][: len(arguments)] == arguments
         if adapter:
-            assert adapter in str(process["arguments"])
+            assert f'"{adapter}"' in str(process["arguments"])
         else:
             assert (process["arguments"], log) == (arguments, "")
 
@@ -104,19 +104,24 @@ def test_an_engine_that_hearth_run_has_started_keeps_its_flags(image: Image):
 def test_the_sitecustomize_of_the_image_still_runs(image: Image):
     image.write("sitecustomize.py", "import os; os.environ['OWN'] = 'ran'")
     engine, _ = image.run(image.vllm, *SERVE)
-    assert engine["variables"]["OWN"] == "ran" and "hearth.vllm" in str(engine["arguments"])
+    assert engine["variables"]["OWN"] == "ran" and "HearthConnector" in str(engine["arguments"])
 
     image.write("sitecustomize.py", "raise ValueError('its own error')")
     engine, log = image.run(image.vllm, *SERVE)
-    assert "its own error" in log and "hearth.vllm" in str(engine["arguments"])
+    assert "its own error" in log and "HearthConnector" in str(engine["arguments"])
 
 
 def test_the_mounted_release_precedes_an_installed_one(image: Image):
     image.write("hearth/__init__.py", "")
     image.write("hearth/_hearth.abi3.so", "")
     engine, log = image.run(image.vllm, *SERVE)
-    assert engine["hearth"].startswith(str(image.mount)) and "hearth.vllm" in str(engine["arguments"])
-    assert f"not the one that is installed in {image.own}/hearth" in log
+    assert engine["hearth"].startswith(str(image.mount)) and "HearthConnector" in str(engine["arguments"])
+    assert f"instead of the one in {image.own}/hearth" in log
+
+    # These flags stand for those of the installed `hearth run`.
+    configured, log = image.run(image.vllm, *engine["arguments"])
+    assert configured["arguments"] == engine["arguments"] and str(image.mount) not in json.dumps(configured)
+    assert f"keeps the package in {image.own}/hearth" in log
 
 
 def test_another_project_with_the_same_name_is_not_shadowed(image: Image):

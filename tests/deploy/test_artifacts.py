@@ -75,6 +75,15 @@ def running_node(command: list[str | Path], environment: dict[str, str], folder:
         node.kill()
 
 
+def check_mount(directory: Path, scratch: Path) -> None:
+    """Checks that a program with vLLM's name gets Hearth's flags and its plugin from a directory of an artifact."""
+    plugin = "entry_points(group='vllm.general_plugins')['hearth'].load()"
+    (scratch / "vllm").write_text(f"import sys; from importlib.metadata import entry_points; print(sys.argv, {plugin})")
+    output = run(PYTHON, scratch / "vllm", "serve", "m", env=EMULATOR | {"PYTHONPATH": str(directory)})
+    assert "HearthConnector" in output and "install_plugin" in output
+    assert {path.name.partition("-")[0] for path in (directory / "packages").iterdir()} == {"hearth", "hearth_kv"}
+
+
 def test_every_artifact_has_a_checksum(dist):
     checked = run("sha256sum", "--check", "SHA256SUMS", cwd=dist).splitlines()
     assert len(checked) == len(list(dist.iterdir())) - 1 == 5
@@ -113,12 +122,15 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
 def test_the_tarball_runs_a_node(dist, tmp_path):
     run("tar", "-xf", only(dist, "*.tar.gz"), "--strip-components=1", cwd=tmp_path)
     assert sorted(file.name for file in (tmp_path / "bin").iterdir()) == sorted(PROGRAMS)
+    check_mount(tmp_path, tmp_path)
     with running_node([tmp_path / "bin/hearthd"], {"HOME": str(tmp_path), "HEARTH_SOCKET_DIR": "off"}, tmp_path) as clients:
         run(tmp_path / "bin/hearth", "put", tmp_path / "LICENSE", env=clients)
 
 
 def test_the_unit_of_the_package_is_valid_and_hardened_and_starts_a_node(dist, tmp_path):
     run("dpkg-deb", "--raw-extract", only(dist, "*.deb"), tmp_path)
+    check_mount(tmp_path / "opt/hearth", tmp_path)
+    run(tmp_path / "usr/bin/hearth", "--version", env=EMULATOR)
     unit = tmp_path / "usr/lib/systemd/system/hearthd.service"
     for file in (unit, tmp_path / "etc/hearth/hearthd.toml"):
         text = file.read_text()
@@ -161,6 +173,7 @@ def test_the_image_runs_a_node_without_privileges(dist, tmp_path):
     run("umoci", "unpack", "--image", f"{tmp_path}/oci:{version}", tmp_path / "bundle")
     bundle, root = json.loads((tmp_path / "bundle/config.json").read_text()), tmp_path / "bundle/rootfs"
     assert bundle["annotations"]["org.opencontainers.image.version"] == version
+    check_mount(root / "opt/hearth", tmp_path)
     process = bundle["process"]
     assert process["user"]["uid"] != 0
     # What a container runtime does. The mounts end with the process.

@@ -59,10 +59,11 @@ def test_the_patch_replaces_no_list_of_the_user_and_mounts_nothing_writable() ->
 
 
 @pytest.mark.parametrize("values", [{}, {"tls": {"source": "none"}}], ids=["with TLS", "without"])
-def test_the_patch_reads_exactly_the_variables_of_the_chart(values: dict) -> None:
+def test_the_patch_reads_all_variables_of_the_chart(values: dict) -> None:
     variables = set(render(values)["ConfigMap", "hearth-engine"]["data"])
     references = [entry["valueFrom"]["configMapKeyRef"] for entry in PATCH["containers"][0]["env"] if "valueFrom" in entry]
-    assert {each["key"] for each in references if not each.get("optional")} <= variables <= {each["key"] for each in references}
+    assert variables <= {each["key"] for each in references}
+    assert all(each["optional"] for each in references), "an engine must start after the chart is uninstalled"
 
 
 @pytest.mark.parametrize("name", ["vllm", "sglang"])

@@ -7,10 +7,13 @@ import tomllib
 
 import pytest
 from pages import CODE_BLOCK, ROOT, Guide
-from substitutions import AGENTS, DEPLOY, GUIDES, PYTHON, QUICKSTART, README
+from substitutions import AGENTS, DEPLOY, DYNAMO, GUIDES, PYTHON, QUICKSTART, README, ROUTERS, SGLANG, VLLM
 from terminals import Terminals
 
 pytestmark = pytest.mark.environment("python")
+
+QWEN3_8B_TOKEN_BYTES = 36 * 8 * 128 * 2 * 2
+"""Layers, KV heads, the size of a head, keys and values, and the bytes of bfloat16."""
 
 SLURM_COMMANDS = {
     "scontrol": "echo 127.0.0.1",
@@ -60,6 +63,17 @@ def test_the_readme_starts_with_commands_of_the_quickstart():
 def test_the_program_in_the_readme_runs(terminals: Terminals):
     _targets_of_make, _start, program = README.read_blocks()
     terminals.run(f"python -c {shlex.quote(program)}")
+
+
+@pytest.mark.parametrize("guide", [AGENTS, DYNAMO, ROUTERS, SGLANG, VLLM], ids=lambda guide: guide.path)
+def test_the_node_of_a_guide_holds_its_model_as_stated_and_more_than_two_large_gpus(guide: Guide):
+    text = " ".join((ROOT / guide.path).read_text().split())
+    (disk_gib,) = re.findall(r"`hearthd --host-capacity \w+ --nvme-capacity (\d+)GiB`", text)
+    tokens = (int(disk_gib) << 30) // QWEN3_8B_TOKEN_BYTES
+    assert f"holds {tokens // 100_000 / 10} million tokens of Qwen3-8B" in text
+    assert int(disk_gib) > 2 * 180
+    # By default, a twentieth can be retained. That must hold some full context windows.
+    assert tokens // 20 > 4 * 40_960
 
 
 def test_the_engines_of_an_example_on_one_host_listen_only_on_loopback():

@@ -25,7 +25,7 @@ spec:
             supplementalGroups: [65532]
           initContainers:
             - name: hearth
-              image: registry.example.com/hearth:0.2.0
+              image: registry.example.com/hearth:0.2.0  # yours
               command: [cp, -R, /opt/hearth/., /mnt]
               resources:
                 limits: {cpu: 500m, memory: 256Mi}
@@ -43,9 +43,9 @@ spec:
               resources:
                 limits: {nvidia.com/gpu: 1}
               env:
-                - {name: PYTHONPATH, value: /opt/hearth}
-                - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
-                - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+                - {name: PYTHONPATH, value: /opt/hearth}  # yours: append the container's own
+                - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR, optional: true}}}
+                - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR, optional: true}}}
                 - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
                 # The worker reads its KV events from this port, for the router.
                 - {name: HEARTH_KV_EVENTS_PORT, value: "5557"}
@@ -55,5 +55,5 @@ spec:
                 - {name: hearth-tls, mountPath: /etc/hearth/tls, readOnly: true}
           volumes:
             - {name: hearth, emptyDir: {}}
-            - {name: hearth-socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}
+            - {name: hearth-socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}  # yours
             - {name: hearth-tls, secret: {secretName: hearth-engine-default, optional: true}}

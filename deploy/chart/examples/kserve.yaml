@@ -12,7 +12,7 @@ spec:
   predictor:
     initContainers:
       - name: hearth
-        image: registry.example.com/hearth:0.2.0
+        image: registry.example.com/hearth:0.2.0  # yours
         command: [cp, -R, /opt/hearth/., /mnt]
         resources:
           limits: {cpu: 500m, memory: 256Mi}
@@ -29,9 +29,9 @@ spec:
         resources:
           limits: {nvidia.com/gpu: 1}
         env:
-          - {name: PYTHONPATH, value: /opt/hearth}
-          - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
-          - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+          - {name: PYTHONPATH, value: /opt/hearth}  # yours: append the container's own
+          - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR, optional: true}}}
+          - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR, optional: true}}}
           - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
         volumeMounts:
           - {name: hearth, mountPath: /opt/hearth, readOnly: true}
@@ -39,5 +39,5 @@ spec:
           - {name: hearth-tls, mountPath: /etc/hearth/tls, readOnly: true}
     volumes:
       - {name: hearth, emptyDir: {}}
-      - {name: hearth-socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}
+      - {name: hearth-socket, hostPath: {path: /run/hearth-hearth, type: DirectoryOrCreate}}  # yours
       - {name: hearth-tls, secret: {secretName: hearth-engine-default, optional: true}}

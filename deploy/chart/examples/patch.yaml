@@ -19,8 +19,8 @@ spec:
         - name: vllm  # yours: the name of the engine's container
           env:
             - {name: PYTHONPATH, value: /opt/hearth}  # yours: if the container has a PYTHONPATH, append it after a colon
-            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
-            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR, optional: true}}}
+            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR, optional: true}}}
             - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
           volumeMounts:
             - {name: hearth, mountPath: /opt/hearth, readOnly: true}

@@ -39,10 +39,12 @@ spec:
             timeoutSeconds: 5
           resources:
             limits: {nvidia.com/gpu: 1}
+            # HiCache takes twice the GPU's KV cache in host memory. This suits a GPU of 80 GB.
+            requests: {memory: 144Gi}
           env:
             - {name: PYTHONPATH, value: /opt/hearth}
-            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
-            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR, optional: true}}}
+            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR, optional: true}}}
             - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
           volumeMounts:
             - {name: hearth, mountPath: /opt/hearth, readOnly: true}

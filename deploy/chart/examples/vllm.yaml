@@ -41,8 +41,8 @@ spec:
             limits: {nvidia.com/gpu: 1}
           env:
             - {name: PYTHONPATH, value: /opt/hearth}
-            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR}}}
-            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR}}}
+            - {name: HEARTH_ADDR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_ADDR, optional: true}}}
+            - {name: HEARTH_SOCKET_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_SOCKET_DIR, optional: true}}}
             - {name: HEARTH_TLS_DIR, valueFrom: {configMapKeyRef: {name: hearth-engine, key: HEARTH_TLS_DIR, optional: true}}}
             # A host of the gateway's `media_hosts` must not lead the engine to another address.
             - {name: VLLM_MEDIA_URL_ALLOW_REDIRECTS, value: "0"}

@@ -133,6 +133,7 @@ def test_an_agent_writes_a_file_only_with_the_permission_of_its_user(agent: str,
 def test_the_settings_of_another_provider_have_no_effect_and_stay_unchanged(agent: str, tmp_path: Path):
     other = "http://127.0.0.1:9"
     claude = {"model": "other", "env": {"ANTHROPIC_BASE_URL": other, "ANTHROPIC_AUTH_TOKEN": "other"}}
+    claude["env"]["CLAUDE_CODE_MAX_OUTPUT_TOKENS"] = "7777"
     codex = f'model = "gpt-5"\nmodel_provider = "other"\n[model_providers.other]\nname = "other"\nbase_url = "{other}"\n'
     files = {tmp_path / "home/.claude/settings.json": json.dumps(claude), tmp_path / "home/.codex/config.toml": codex}
     for file, text in files.items():
@@ -144,6 +145,7 @@ def test_the_settings_of_another_provider_have_no_effect_and_stay_unchanged(agen
         run_agent(
             agent, gateway.url, tmp_path / "home", HEARTH_API_KEY=KEY, ANTHROPIC_API_KEY="other", CLAUDE_CODE_USE_BEDROCK="1"
         )
+        assert all(request["body"].get("max_tokens") != 7_777 for request in ask(f"{gateway.engine}/requests"))
     assert {file: file.read_text() for file in files} == files
 
 

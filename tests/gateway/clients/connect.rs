@@ -68,12 +68,16 @@ async fn the_printed_command_equals_the_started_one_and_does_not_show_the_key() 
         let arguments = format!("{agent} --gateway {}/v1/", fixture.address);
         let started = stdout_of(connect(&format!("{arguments} -- -p it's"), &variables).await);
         assert!(started.contains(&expected) && started.contains("\n-p\nit's\n"), "{started}");
-        let line = stdout_of(connect(&format!("{arguments} --dry-run -- -p it's"), &variables).await);
+        let line = stdout_of(connect(&format!("{arguments} --dry-run -- -p it's"), &variables[..2]).await);
         assert!(!line.contains(KEY), "{line}");
         let shell = Command::new("/bin/sh").args(["-c", &line]).env_clear().envs(variables).output().await;
         assert_eq!(stdout_of(shell.expect("the shell starts")), started);
 
         assert!(error_of(&connect(&arguments, &[]).await).contains("API keys in HEARTH_API_KEY"));
+        assert!(
+            error_of(&connect(&arguments, &[("HEARTH_API_KEY", "wrong")]).await)
+                .contains("has refused the key")
+        );
     }
 }
 

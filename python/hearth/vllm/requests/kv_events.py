@@ -37,7 +37,7 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
 
         def forward(batch: Any) -> None:
             with guard:
-                forwarder.add(msgpack.encode(batch))
+                forwarder.add(msgpack.encode(without_host_tokens(batch)))
 
         # The factory keeps a constructor for ever, which must not keep the reporter and its client alive.
         unclaimed = [forward]
@@ -52,6 +52,21 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
         forwarder = reporter.offer_events(read_block_tokens)
         scheduler.kv_events_config = config
         scheduler.enable_kv_cache_events = True
+
+
+def without_host_tokens(batch: Any) -> Any:
+    """Returns a batch of KV events in which the blocks in host memory have only their hashes.
+
+    With `self_describing_kv_events`, vLLM reports their tokens without the salt and the images, so the router would take them for
+    the blocks of another prompt. It finds them by the hashes that the events of the GPU's cache have.
+    """
+    from msgspec.structs import replace
+
+    events = []
+    for event in batch.events:
+        has_host_tokens = hasattr(event, "token_ids") and event.medium == "CPU"
+        events.append(replace(event, token_ids=[], block_size=0) if has_host_tokens else event)
+    return replace(batch, events=events)
 
 
 def record_host_events(config: Any) -> None:

@@ -156,12 +156,6 @@ impl Partition {
         {
             stored.tokens = &[];
         }
-        // A copy of blocks in GPU memory keeps their identity, because vLLM reports the copy without its salt and its images.
-        let is_on_gpu = |hash: &u64| state.names.get(*hash).is_some_and(|name| name.tiers.has(Tier::Gpu));
-        let has_known_tokens = state.names.get(stored.hashes[0]).is_some_and(|name| name.is_token_hash);
-        if tier != Tier::Gpu && has_known_tokens && stored.hashes.iter().all(is_on_gpu) {
-            stored.tokens = &[];
-        }
         self.trim_blocks(state, stored.hashes.len(), now_ms);
         state.names.prefetch_first(stored.hashes);
 

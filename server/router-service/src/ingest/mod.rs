@@ -480,27 +480,6 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_in_host_memory_keeps_the_salt_that_its_event_omits() {
-        let mut feed = feed(0);
-        let Event::Stored(plain) = stored(None, None) else { unreachable!() };
-        let salted = StoredEvent { salt: Some("tenant".into()), ..plain.clone() };
-        let copy = StoredEvent { tier: Tier::Host, ..plain };
-        apply(&mut feed, None, vec![Event::Stored(salted), Event::Stored(copy), removed(None)]);
-
-        let blocks_of = |salt| {
-            let mut answer = QueryResult::new();
-            feed.memberships[0]
-                .partition
-                .query(Query::Tokens { tokens: &TOKENS, salt }, &mut answer)
-                .unwrap();
-            let prefix = answer.workers().next().unwrap().prefix;
-            [prefix.gpu_blocks, prefix.host_blocks]
-        };
-        assert_eq!(blocks_of(Some("tenant")), [1, 2]);
-        assert_eq!(blocks_of(None), [0, 0]);
-    }
-
-    #[test]
     fn blocks_of_another_size_are_ignored() {
         let mut feed = feed(0);
         let Event::Stored(event) = stored(None, None) else { unreachable!() };

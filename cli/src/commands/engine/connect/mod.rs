@@ -6,7 +6,7 @@ mod models;
 
 use std::collections::BTreeMap;
 
-use serde_json::json;
+use serde_json::{Map, json};
 
 use super::launch::{Launch, VariableValue};
 use crate::args::{API_KEY_VARIABLE, Agent, ConnectArgs, GatewayUrl, OutputFormat};
@@ -23,8 +23,9 @@ const CLAUDE_RESERVE_TOKENS: usize = 13_000;
 /// for some minutes, and the request loses its place.
 const IDLE_TIMEOUT_MS: u32 = 1_800_000;
 /// The variables with which Claude Code would call another provider, or send that provider's key to the gateway.
-const CLAUDE_PROVIDER_VARIABLES: [&str; 7] = [
+const CLAUDE_PROVIDER_VARIABLES: [&str; 8] = [
     "ANTHROPIC_API_KEY",
+    "ANTHROPIC_CUSTOM_HEADERS",
     "CLAUDE_CODE_USE_ANTHROPIC_AWS",
     "CLAUDE_CODE_USE_ANTHROPIC_GOOGLE_CLOUD",
     "CLAUDE_CODE_USE_BEDROCK",
@@ -94,6 +95,10 @@ impl AgentSettings {
         // leads to a compaction.
         let stated_window_tokens =
             self.window_tokens + CLAUDE_RESERVE_TOKENS.saturating_sub(self.output_tokens);
+        let limits = [
+            ("CLAUDE_CODE_MAX_CONTEXT_TOKENS", stated_window_tokens.to_string()),
+            ("CLAUDE_CODE_MAX_OUTPUT_TOKENS", self.output_tokens.to_string()),
+        ];
         let texts = [
             ("ANTHROPIC_BASE_URL", self.gateway.to_string()),
             ("ANTHROPIC_MODEL", self.model.clone()),
@@ -101,8 +106,6 @@ impl AgentSettings {
             ("ANTHROPIC_DEFAULT_HAIKU_MODEL", self.model.clone()),
             ("ANTHROPIC_DEFAULT_OPUS_MODEL", self.model.clone()),
             ("ANTHROPIC_DEFAULT_SONNET_MODEL", self.model.clone()),
-            ("CLAUDE_CODE_MAX_CONTEXT_TOKENS", stated_window_tokens.to_string()),
-            ("CLAUDE_CODE_MAX_OUTPUT_TOKENS", self.output_tokens.to_string()),
             ("CLAUDE_CODE_GATEWAY_HINT_HEADERS", "1".into()),
             ("CLAUDE_STREAM_IDLE_TIMEOUT_MS", IDLE_TIMEOUT_MS.to_string()),
             // Without this, a provider or a key in the user's `settings.json` would replace the gateway's.
@@ -111,6 +114,8 @@ impl AgentSettings {
             ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".into()),
         ];
         let mut variables = BTreeMap::from(texts.map(|(name, text)| (name, VariableValue::Text(text))));
+        // The user's own `--settings` would replace the flag below.
+        variables.extend(limits.clone().map(|(name, text)| (name, VariableValue::Text(text))));
         // Without a token, Claude Code would send the user's login to the gateway.
         let token = if self.has_key {
             VariableValue::CopyOf(API_KEY_VARIABLE)
@@ -118,13 +123,13 @@ impl AgentSettings {
             VariableValue::Text("none".into())
         };
         variables.insert("ANTHROPIC_AUTH_TOKEN", token);
-        for name in CLAUDE_PROVIDER_VARIABLES {
-            if std::env::var_os(name).is_some() {
-                variables.insert(name, VariableValue::Text(String::new()));
-            }
-        }
+        // A printed command may run in another environment, so even those that are not set here are cleared.
+        variables.extend(CLAUDE_PROVIDER_VARIABLES.map(|name| (name, VariableValue::Text(String::new()))));
+        // The variables in the user's `settings.json` replace those of the process, but not those of this flag.
+        let settings =
+            json!({ "env": Map::from_iter(limits.map(|(name, text)| (name.to_owned(), json!(text)))) });
         // The mode `auto` needs a check of commands that only Anthropic serves. This mode asks the user instead.
-        let words = ["claude", "--permission-mode", "manual"];
+        let words = ["claude", "--permission-mode", "manual", "--settings", &settings.to_string()];
         Launch { words: words.map(String::from).into(), variables }
     }
 
@@ -136,6 +141,8 @@ impl AgentSettings {
             ("model", json!(self.model)),
             ("model_context_window", json!(self.window_tokens)),
             ("model_auto_compact_token_limit", json!(compaction_tokens)),
+            // The reports about usage would leave the user's network.
+            ("analytics.enabled", json!(false)),
             ("model_provider", json!("hearth")),
             ("model_providers.hearth.name", json!("Hearth")),
             ("model_providers.hearth.base_url", json!(format!("{}/v1", self.gateway))),
@@ -147,7 +154,7 @@ impl AgentSettings {
         }
         let mut words = vec!["codex".to_owned()];
         for (key, value) in values {
-            // JSON's strings and numbers are also valid in TOML.
+            // These values in JSON are also valid in TOML.
             words.extend(["-c".to_owned(), format!("{key}={value}")]);
         }
         Launch { words, variables: BTreeMap::new() }

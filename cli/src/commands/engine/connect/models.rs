@@ -55,13 +55,20 @@ async fn list(gateway: &GatewayUrl, key: Option<&str>) -> anyhow::Result<Vec<Lis
         })?;
         request.headers_mut().insert(AUTHORIZATION, value);
     }
-    let failure =
-        || format!("cannot read {url}; check --gateway, and for a private authority set SSL_CERT_FILE");
+    let is_https = request.uri().scheme_str() == Some("https");
+    let advice = if is_https { ", and for a private authority set SSL_CERT_FILE" } else { "" };
+    let failure = || format!("cannot read {url}; check --gateway{advice}");
     let response =
         tokio::time::timeout(TIMEOUT, send(request)).await.with_context(failure)?.with_context(failure)?;
 
     match response.status() {
         StatusCode::OK => {}
+        StatusCode::UNAUTHORIZED if key.is_some() => {
+            return Err(BadRequest(format!(
+                "the gateway has refused the key in {API_KEY_VARIABLE}; use one of its keys"
+            ))
+            .into());
+        }
         StatusCode::UNAUTHORIZED => {
             return Err(
                 BadRequest(format!("the gateway needs one of its API keys in {API_KEY_VARIABLE}")).into()

@@ -10,6 +10,7 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import httpx
 import psutil
 import pytest
 import test_segments
@@ -21,6 +22,7 @@ from test_segments import MODELS, OTHER_MODELS, Engine, engine, own_node, prompt
 from test_tier import Memory, asked, chunks
 from vllm import SamplingParams
 from vllm.config import KVEventsConfig
+from vllm.distributed.kv_events import BlockRemoved, BlockStored, KVEventBatch
 from vllm.lora.request import LoRARequest
 from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
@@ -242,6 +244,30 @@ def test_a_publisher_that_connects_to_its_subscriber_keeps_doing_so(start, own_n
     ours = start(enable_kv_cache_events=True, endpoint=endpoint, topic="own")
     serve_and_find(ours, own_node)
     until(lambda: receives_a_prompt(subscriber, ours))
+
+
+def test_a_copy_in_host_memory_keeps_the_salt_that_its_event_omits(start, own_node: Node):
+    ours = start()
+    serve_and_find(ours, own_node)
+    tokens, hashes = prompt(2 * BLOCK_TOKENS), [71, 72]
+    blocks = {"block_hashes": hashes, "parent_block_hash": None, "token_ids": tokens, "block_size": BLOCK_TOKENS}
+    blocks |= {"lora_id": None, "lora_name": None}
+
+    def publish(*events: Any) -> None:
+        ours.scheduler.kv_event_publisher.publish(KVEventBatch(ts=0.0, events=list(events)))
+        # The router has the events when it finds a later prompt.
+        serve_and_find(ours, own_node)
+
+    def count_in_host_memory(salt: str) -> int:
+        query = {"model_name": ours.model, "token_ids": tokens, "cache_salt": salt}
+        return httpx.post(f"http://{own_node.http}/query", json=query).json()["instances"]["engine"]["cpu"]
+
+    # A hit in Hearth arrives in host memory first.
+    publish(BlockStored(**blocks, medium="CPU"))
+    assert count_in_host_memory("") == 0
+    publish(BlockStored(**blocks, medium="GPU", extra_keys=[("salt",), None]), BlockStored(**blocks, medium="CPU"))
+    publish(BlockRemoved(block_hashes=hashes, medium="GPU"))
+    assert (count_in_host_memory("salt"), count_in_host_memory("")) == (len(tokens), 0)
 
 
 def test_the_cache_in_host_memory_records_its_events(own_node: Node):
