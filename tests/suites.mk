@@ -184,9 +184,9 @@ test-guides: sglang-environment dynamo-environment peers-environment
 	"$(VLLM_DIR)/venv/bin/hf" download --quiet HuggingFaceTB/SmolLM2-135M-Instruct --include "*.json" --include "*.safetensors"
 	$(GUIDE_TESTS) test_with_engines.py test_three_hosts.py test_without_engine.py $(PYTEST_FLAGS)
 
-# Follows the quickstart in a new clone, and compiles and downloads what the page names (9 GB). The engine needs its cache
-# of bytecode to start as fast as a user's.
-test-quickstart: python-environment
+# Follows the quickstart from a new clone, from Git and from the wheel, and compiles and downloads what the page names (9 GB).
+# The engine needs its cache of bytecode to start as fast as a user's.
+test-quickstart: python-environment dist
 	@scripts/setup.sh python-dev vllm
 	$(IN_GUIDES) env -u CARGO_TARGET_DIR -u PYTHONDONTWRITEBYTECODE "$(PYTHON_DIR)/venv/bin/python" -B -m pytest \
 		test_from_clone.py $(PYTEST_FLAGS)

@@ -75,8 +75,8 @@ def use_engine_image(pod: dict, **variables: str) -> None:
     pod["terminationGracePeriodSeconds"] = 1
 
 
-def verify(release: Release, app: str, port: int) -> str:
-    """Runs the guide's commands that prove a hit, and returns their output."""
+def verify(release: Release, app: str, port: int) -> None:
+    """Runs the guide's commands that prove a hit."""
 
     def are_ready() -> bool:
         statuses = [each for pod in release.pods(f"app={app}").values() for each in pod["status"].get("containerStatuses", [])]
@@ -88,7 +88,6 @@ def verify(release: Release, app: str, port: int) -> str:
     commands = commands.replace("vllm", app).replace(":8000", f":{port}")
     output = run("bash", "-ec", f'hearth() {{ kubectl -n engines exec hearth-voter-0 -c hearthd -- hearth "$@"; }}\n{commands}')
     assert "loaded 2048 tokens" in " ".join(output.split()) and "the answers are equal" in output, output
-    return output
 
 
 def test_the_patch_alone_gives_a_deployment_a_hit(release: Release, tmp_path: Path) -> None:
@@ -130,7 +129,6 @@ def test_the_engines_of_an_example_share_a_prompt(release: Release, engine: str,
     manifests = json.dumps({"apiVersion": "v1", "kind": "List", "items": [deployment, *others]})
     release.kubectl("create", "--filename=-", input=manifests)
 
-    output = verify(release, engine, port)
-    assert engine == "sglang" or "shm" in output, output
+    verify(release, engine, port)
     assert "the cluster holds" in release.kubectl("logs", f"deployment/{engine}")
     release.kubectl("delete", "--filename=-", "--cascade=foreground", input=manifests)

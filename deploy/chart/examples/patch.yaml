@@ -7,8 +7,9 @@ spec:
         - name: hearth
           image: registry.example.com/hearth:0.2.0  # yours
           command: [cp, -R, /opt/hearth/., /mnt]
+          # With limits, a pod keeps the QoS class Guaranteed.
           resources:
-            limits: {cpu: 500m, memory: 256Mi}
+            limits: {cpu: 200m, memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}

@@ -21,7 +21,7 @@ spec:
           image: registry.example.com/hearth:0.2.0
           command: [cp, -R, /opt/hearth/., /mnt]
           resources:
-            limits: {cpu: 500m, memory: 256Mi}
+            limits: {cpu: 200m, memory: 256Mi}
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}
