@@ -260,7 +260,8 @@ def test_a_copy_in_host_memory_keeps_the_salt_that_its_event_omits(start, own_no
 
     def count_in_host_memory(salt: str) -> int:
         query = {"model_name": ours.model, "token_ids": tokens, "cache_salt": salt}
-        return httpx.post(f"http://{own_node.http}/query", json=query).json()["instances"]["engine"]["cpu"]
+        instances = httpx.post(f"http://{own_node.http}/query", json=query).json()["instances"]
+        return sum(instance["cpu"] for instance in instances.values())
 
     # A hit in Hearth arrives in host memory first.
     publish(BlockStored(**blocks, medium="CPU"))
