@@ -41,7 +41,7 @@ def engine_pod() -> dict:
     [container] = pod["spec"]["containers"]
     container["image"] = TOOLS_IMAGE
     container["command"] = [sys.executable, "-c", Path(__file__).with_name("engine.py").read_text()]
-    container["env"] = [{"name": "PYTHONPATH", "value": f"{os.environ['BINARIES']}/python"}]
+    container["env"] += [{"name": "PYTHONPATH", "value": f"{os.environ['BINARIES']}/python"}]
     pod["spec"]["volumes"].append({"name": "tenant", "secret": {"secretName": f"hearth-engine-{TENANT}"}})
     container["volumeMounts"].append({"name": "tenant", "mountPath": TENANT_TLS_DIR})
     for index, folder in enumerate(sorted({"/usr", sys.prefix, sys.base_prefix, os.environ["BINARIES"]})):
