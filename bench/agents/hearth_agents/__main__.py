@@ -111,7 +111,7 @@ def add_overload_command(commands: _SubParsersAction) -> None:
     add_number(command, "--answer-tokens", 2, "length of an answer")
     add_number(command, "--tool-s", 2.0, "average duration of a tool")
     routers = ["vllm-router", "vllm-router-defaults", "sticky", "smg", "dynamo", "dynamo-tuned"]
-    setups = ["hearth:gateway", *(f"{store}:{router}" for store in ("hearth", "mooncake") for router in routers)]
+    setups = ["hearth:gateway", *(f"{store}:{router}" for store in ("hearth", "mooncake", "none") for router in routers)]
     default = ["hearth:gateway", "hearth:vllm-router", "mooncake:vllm-router", "mooncake:sticky"]
     command.add_argument("--setups", nargs="+", choices=setups, default=default, metavar="STORE:ROUTER", help=", ".join(setups))
 
