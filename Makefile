@@ -37,7 +37,7 @@ help:
 	@echo "make build         builds all programs with optimisation, for the commands of docs/benchmarks.md"
 	@echo "make dist          builds the wheel, the Debian package, the tarball and the image in dist/"
 	@echo "make gpu-bundle    packs the check of a GPU host, for a machine without network or Rust"
-	@echo "make bench-agents  compares the work that Hearth and its peers save, on real engines (8 GB, over an hour, needs root)"
+	@echo "make bench-agents  compares the work that Hearth and its peers save, on real engines (8 GB, about an hour, needs root)"
 	@echo "make bench-overload compares their throughput when the sessions exceed the store (8 GB, 25 minutes)"
 	@echo "make bench-faults  compares their answers under faults, in parts of 45 minutes (8 GB, needs root)"
 	@echo "make bench-hosts   shows whether a new gateway finds the host that stores a session (needs root)"
