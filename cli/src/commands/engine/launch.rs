@@ -59,7 +59,7 @@ impl Launch {
         }
         match format {
             OutputFormat::Json => {
-                output::print_json(&json!({ "command": self.words, "variables": variables }))?
+                output::print_json(&json!({ "command": self.words, "variables": variables }))?;
             }
             OutputFormat::Table => output::print_line(line + &quote_for_shell(&self.words)),
         }
