@@ -130,3 +130,19 @@ class ForwardingPublisher:
 
 def _size_of(payload: bytes) -> int:
     return len(payload) + BATCH_OVERHEAD_BYTES
+
+
+def without_host_tokens(batch: Any) -> Any:
+    """Returns a batch of KV events in which the blocks in host memory have only their hashes.
+
+    With `self_describing_kv_events`, vLLM reports their tokens without the salt and the images, so the router would take them for
+    the blocks of another prompt. It finds them by the hashes that the events of the GPU's cache have.
+    """
+    # The engines depend on this package, but Hearth does not.
+    from msgspec.structs import replace
+
+    events = []
+    for event in batch.events:
+        has_host_tokens = hasattr(event, "token_ids") and event.medium == "CPU"
+        events.append(replace(event, token_ids=[], block_size=0) if has_host_tokens else event)
+    return replace(batch, events=events)

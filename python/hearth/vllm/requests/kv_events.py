@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...engine.interface import Guard
-from ...engine.reports.events import ForwardingPublisher
+from ...engine.reports.events import ForwardingPublisher, without_host_tokens
 from ...engine.reports.reporter import EngineReporter
 from ...patches.table import VLLM_EVENT_FORWARDING, VLLM_EVENTS_PORT
 from ...patches.wrapping import Patch, Patches
@@ -52,21 +52,6 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
         forwarder = reporter.offer_events(read_block_tokens)
         scheduler.kv_events_config = config
         scheduler.enable_kv_cache_events = True
-
-
-def without_host_tokens(batch: Any) -> Any:
-    """Returns a batch of KV events in which the blocks in host memory have only their hashes.
-
-    With `self_describing_kv_events`, vLLM reports their tokens without the salt and the images, so the router would take them for
-    the blocks of another prompt. It finds them by the hashes that the events of the GPU's cache have.
-    """
-    from msgspec.structs import replace
-
-    events = []
-    for event in batch.events:
-        has_host_tokens = hasattr(event, "token_ids") and event.medium == "CPU"
-        events.append(replace(event, token_ids=[], block_size=0) if has_host_tokens else event)
-    return replace(batch, events=events)
 
 
 def record_host_events(config: Any) -> None:

@@ -252,6 +252,7 @@ def test_the_adapter_reads_no_other_name_with_a_default():
     assert probed_names("vllm") == {
         *("device", "enable_extensible_kv_cache", "instruction", "num_hash_lookahead_tokens", "prefill_chunk_alignment"),
         *("prepare_prefill_checkpoint", "_resolve_mm_embedding_inputs", "_set_kv_fetch_stage", "_unreserve_parked", "requests"),
+        "kv_cache_size_tokens",
         # Without one of these, the adapter requires the name that other releases have in its place.
         *("KVCacheGroup", "hash_block_size", "mamba_cache_mode", "materialize", "use_eagle_block_drop"),
         *("skip_reading_external_kv", "skip_reading_prefix_cache"),
