@@ -38,6 +38,7 @@ BATCH_ARGUMENTS = {"claude": ["-p", TASK], "codex": ["exec", "--skip-git-repo-ch
 KEY = "the-key-of-this-test"
 # The context window of the guide's model, Qwen3-8B.
 WINDOW_TOKENS = 40_960
+SHORT_TASK_STEPS = 3
 FILE_COUNT = 16
 # A file has 2,500 tokens, because each of these words has one, and so has a line break.
 FILE_LINES = 100
@@ -55,7 +56,7 @@ def shell_step(command: str) -> dict[str, Any]:
 
 @pytest.fixture
 def gateway(tmp_path: Path) -> Iterator[Scripted]:
-    with serve_scripted(tmp_path, [shell_step("ls")] * 3) as started:
+    with serve_scripted(tmp_path, [shell_step("ls")] * SHORT_TASK_STEPS) as started:
         yield started
 
 
@@ -74,6 +75,15 @@ def run_agent(agent: str, url: str, home: Path, *arguments: str, **variables: st
         line, shell=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=300 + QUEUE_SECONDS, **options
     )
     assert done.returncode == 0 and "All steps are done." in done.stdout, done.stdout[-4_000:]
+
+
+@pytest.mark.parametrize("agent", AGENTS)
+def test_each_request_after_a_tool_call_continues_the_previous_prompt(agent: str, gateway: Scripted, tmp_path: Path):
+    run_agent(agent, gateway.url, tmp_path / "home")
+    later = [request for request in ask(f"{gateway.engine}/requests") if "<tool_response>" in request["prompt"]]
+    assert len(later) >= SHORT_TASK_STEPS
+    for request in later:
+        assert request["cached"] >= 0.95 * request["tokens"], request["prompt"][request["cached"] :][:1_000]
 
 
 @pytest.fixture(scope="module")
