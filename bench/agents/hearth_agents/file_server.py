@@ -30,7 +30,7 @@ def share_folder(cleanup: ExitStack, server: Host, hosts: list[Host]) -> None:
 
     for host in hosts:
         host.shared_folder.mkdir()
-        # Without the caches, a host sees the files of the others at once.
+        # Without the caches, a host sees the files of the others immediately.
         options = f"directport={FILE_SERVER_PORT},dir_cache=no,max_conns=4"
         host.processes.start(FILE_CLIENT, "sshfs", "-f", "-o", options, source, host.shared_folder)
         host.processes.wait_until(FILE_CLIENT, host.shared_folder.is_mount)

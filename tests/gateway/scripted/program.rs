@@ -49,11 +49,14 @@ fn answer(prompt: &str, steps: &[Map<String, Value>]) -> String {
     let step_numbers =
         prompt.split(STEP_MARK).skip(1).filter_map(|rest| rest.split_once('.')?.0.parse::<usize>().ok());
     let done_count = step_numbers.max().unwrap_or(0);
-    let Some(step) = steps.get(done_count).filter(|_| !prompt.contains(DONE)) else {
+    // The summary of a finished task has only this text.
+    let is_finished = done_count >= steps.len() || prompt.contains(DONE);
+    if is_finished {
         let text =
             if prompt.contains(SUMMARY_REQUEST) { format!("<summary>{DONE}</summary>") } else { DONE.into() };
         return format!("<think>Nothing is left.</think>{text}");
-    };
+    }
+    let step = &steps[done_count];
     match step.iter().find(|(name, _)| prompt.contains(&format!("\"name\": \"{name}\""))) {
         Some((name, arguments)) if prompt.contains("<tools>") && !prompt.contains(SUMMARY_REQUEST) => {
             let call = format!("{{\"name\": \"{name}\", \"arguments\": {arguments}}}");
