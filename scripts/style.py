@@ -233,6 +233,7 @@ def import_cycles(files: Files) -> Iterator[Violation]:
 
 # The top-level folders with crates, from the lowest layer to the highest. docs/architecture.md draws them.
 LAYERS = [
+    ["common"],
     ["proto", "rocksdb", "huge-pages"],
     ["tls"],
     ["store", "fabric", "cluster", "router"],

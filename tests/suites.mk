@@ -233,8 +233,8 @@ deploy-environment: python-package
 	@scripts/setup.sh python dist deploy
 	tests/deploy/install.sh "$(DEPLOY_DIR)"
 
-test-deploy: deploy-environment
-	$(DEPLOY_TESTS)
+test-deploy: deploy-environment vllm-environment
+	export VLLM_DIR="$(VLLM_DIR)" && $(DEPLOY_TESTS)
 
 # Tests the artifacts of `make dist`. Those for another ARCH run in an emulator.
 test-dist: deploy-environment dist-environment test-dist-release

@@ -51,7 +51,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(status) => status.into(),
         Err(error) => {
-            eprintln!("hearth: {error:#}");
+            output::print_notice(format_args!("hearth: {error:#}"));
             ExitStatus::from_error(&error).into()
         }
     }
@@ -74,7 +74,7 @@ fn start_logging() {
 fn print_completion_script(shell: Shell) {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "hearth", &mut script);
-    output::print_line(String::from_utf8_lossy(&script).trim_end());
+    output::print_verbatim(String::from_utf8_lossy(&script).trim_end());
 }
 
 /// Runs a command, and connects to the cluster first if the command needs that.
@@ -121,7 +121,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     if status == ExitStatus::Missed {
         // The result of a block names only the kind of its failure, such as `unreachable`.
         for failure in client.diagnostics().failures() {
-            eprintln!("hearth: cannot use {failure}");
+            output::print_notice(format_args!("hearth: cannot use {failure}"));
         }
     }
     Ok(status)

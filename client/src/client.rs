@@ -402,9 +402,5 @@ impl ClientParts {
 
 /// Returns the gRPC services at an address; `None` unless it has the form `HOST:PORT`.
 fn parse_seed(address: &str, tls: Option<&Tls>) -> Option<ControlPeer> {
-    let (host, port) = address.rsplit_once(':')?;
-    if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
-        return None;
-    }
-    ControlPeer::new(address, tls)
+    ControlPeer::new(&hearth_text::address::parse_host_port(address).ok()?, tls)
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use hearth_fabric::{RdmaDevices, TransferMemory, default_socket_dir};
 use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX};
 use hearth_proto::{ClusterId, NamespaceId};
+use hearth_text::list;
 use hearth_tls::Tls;
 
 /// Time limit of one connection attempt, within the caller's deadline. A call with the default deadline then has time left for
@@ -57,10 +58,11 @@ pub struct ClientConfig {
 
 impl ClientConfig {
     /// Returns the default configuration with these seeds, which are the addresses at which the client first looks for
-    /// nodes.
+    /// nodes. Each item may be a comma-separated list.
     pub fn new(seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let lists: Vec<String> = seeds.into_iter().map(Into::into).collect();
         Self {
-            seeds: seeds.into_iter().map(Into::into).collect(),
+            seeds: lists.iter().flat_map(|text| list::split(text)).map(str::to_owned).collect(),
             cluster: None,
             deadline: Duration::from_millis(CALL_DEADLINE_MS_DEFAULT),
             socket_dir: default_socket_dir(),

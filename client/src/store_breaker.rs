@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::client::Client;
 use crate::health::{BreakerState, LATENESS_VALID_MS, LoggedCauses, NodeFailures, RESPONSE_MS_MIN};
-use crate::rpc::detect_block_ports;
+use crate::rpc::examine_seeds;
 
 /// Time limit of a probe. The breaker opens when the first probe has failed, so calls still wait for the store this long.
 const PROBE_TIMEOUT_MS: u64 = 250;
@@ -100,7 +100,7 @@ impl SharedBreaker {
             self.state.lock().open(outage.clone(), Instant::now());
         }
         let config = self.client.config();
-        detect_block_ports(config, &mut outage, config.deadline_after(None)).await;
+        examine_seeds(config, &mut outage, config.deadline_after(None)).await;
 
         let mut has_new_cause = false;
         for failure in outage.iter() {

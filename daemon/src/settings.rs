@@ -5,13 +5,15 @@
 //! Its key in the file is the name of its flag, with underscores. The values of the file are passed to clap as further
 //! flags, so one parser checks the values of all sources. The program checks how settings combine, and applies changes.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
+use hearth_text::{list, path};
 use toml::{Table, Value};
 
 /// Help heading of the settings that a program reads only at its start.
@@ -68,16 +70,25 @@ impl SettingSources {
     /// The file cannot be read, or is not TOML.
     pub fn read_file(&self) -> Result<Table, SettingsFileError> {
         let Some(path) = self.file() else { return Ok(Table::new()) };
-        let text = std::fs::read_to_string(path)
+        let text = hearth_text::file::read(path)
             .map_err(|source| SettingsFileError::Unreadable { path: path.to_owned(), source })?;
-        text.parse().map_err(|error: toml::de::Error| {
+        let table: Table = text.parse().map_err(|error: toml::de::Error| {
             // The parser's own message quotes the whole line, which could contain a secret.
             let line = match error.span() {
                 Some(span) => text[..span.start].matches('\n').count() + 1,
                 None => 0,
             };
             self.invalid_file(format!("line {line}: {}", error.message()))
-        })
+        })?;
+        // A comment may have any encoding. A damaged value would name another directory, or be another salt.
+        for (key, value) in &table {
+            if value.to_string().contains(char::REPLACEMENT_CHARACTER) {
+                return Err(
+                    self.invalid_file(format!("`{key}` has invalid characters; save the file as UTF-8"))
+                );
+            }
+        }
+        Ok(table)
     }
 
     /// Combines the command line and the environment with the values of `file`, and returns the result. The values of a
@@ -138,8 +149,12 @@ impl SettingSources {
             if conflicting.iter().any(|other| is_given(&self.with_file, other.get_id().as_str())) {
                 continue;
             }
-            let mut values: Vec<Value> = texts.map(|text| to_value(&text.to_string_lossy())).collect();
-            let value = if is_list(setting) { Value::Array(values) } else { values.remove(0) };
+            let text = texts.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(",");
+            let value = if is_list(setting) {
+                Value::Array(list::split(&text).map(to_value).collect())
+            } else {
+                to_value(&text)
+            };
             table.insert(key_of(setting), value);
         }
         table
@@ -180,6 +195,16 @@ impl fmt::Debug for SettingSources {
     }
 }
 
+/// Returns the parser for a setting that is a path. It expands `~` and variables.
+pub fn path_value() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(path::expand)
+}
+
+/// Returns the parser for the path of a data file. It expands only `~`.
+pub fn data_path_value() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(path::expand_home)
+}
+
 /// Returns the message of a clap error in one line, without the usage.
 pub fn summarize(error: &clap::Error) -> String {
     let text = error.to_string();
@@ -217,6 +242,8 @@ fn key_of(setting: &Arg) -> String {
 /// Converts the value that the file has for `setting` to flags: one for each element of a list, and none for a switch
 /// that is `false`.
 ///
+/// An array for a setting that is one comma-separated list becomes that list.
+///
 /// The error describes the required type, as the end of a sentence that begins with the key. It omits the value, which
 /// could be a secret.
 fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str> {
@@ -229,10 +256,10 @@ fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str>
         };
     }
     let items = match value {
-        Value::Array(items) if is_list(setting) => items.as_slice(),
+        Value::Array(items) if is_list(setting) || takes_commas(setting) => items.as_slice(),
         single => std::slice::from_ref(single),
     };
-    let mut flags = Vec::new();
+    let mut texts = Vec::new();
     for item in items {
         let text = match item {
             Value::String(text) => text.clone(),
@@ -243,9 +270,17 @@ fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str>
                 return Err("must be a string, a number, true or false");
             }
         };
-        flags.push(format!("--{flag}={text}").into());
+        texts.push(text);
     }
-    Ok(flags)
+    if !is_list(setting) {
+        texts = vec![texts.join(",")];
+    }
+    Ok(texts.iter().map(|text| format!("--{flag}={text}").into()).collect())
+}
+
+/// Whether the help of a setting shows a comma-separated list, such as `NAME[,NAME]...`.
+fn takes_commas(setting: &Arg) -> bool {
+    setting.get_value_names().is_some_and(|names| names.iter().any(|name| name.ends_with("...")))
 }
 
 /// Returns the value of a flag as TOML, with quotes unless it is a number, `true` or `false`.

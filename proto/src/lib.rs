@@ -10,7 +10,7 @@
 //! | [`frame`] | binary frames between clients and nodes |
 //! | [`limits`] | limits that two crates or both ends of a protocol share |
 //! | [`v1`], [`router`], [`router_nodes`] | protobuf messages and services, generated from the folder `proto/` |
-//! | [`hex`], [`json`], [`size`] | text formats |
+//! | [`hex`], [`json`] | text formats |
 //!
 //! Read [`BlockKey`], [`Layout`] and [`ErrorKind`] first. A block key names a block by its layout and the tokens up
 //! to its end:
@@ -48,7 +48,7 @@ pub use ids::{
 pub use layout::{Layout, LayoutId, ModelTag};
 pub use prefetch::{prefetch, prefetch_address};
 pub use retention::{AckLevel, BlockKind, CopyPurpose, Priority, Retention, Tier, Urgency};
-pub use text::{hex, json, size};
+pub use text::{hex, json};
 
 /// Whether this process acts as the next release, for the test of rolling upgrades. It then offers one frame version and
 /// one command version more than this release defines.

@@ -71,7 +71,7 @@ class Client:
         """Creates a client.
 
         Args:
-            addr: `HOST:PORT` of one or more nodes. The client finds the node of its own host.
+            addr: `HOST:PORT` of one or more nodes, in a list or separated by commas. The client finds the node of its own host.
             namespace: The expected namespace of the blocks. The certificate in `tls_dir` determines the actual one: a
                 certificate with the URI `hearth://namespace/team-a` belongs to `team-a`. Operators, nodes and clients
                 without TLS use `default`. Other certificates have no access to blocks.

@@ -121,8 +121,9 @@ impl NativeClient {
     ) -> Result<Self, ClientError> {
         forward_logs(py);
         let mut config = ClientConfig::new(seeds);
-        if let Some(tls_dir) = &tls_dir {
-            config.tls = Some(Tls::read(tls_dir)?);
+        if let Some(tls_dir) = tls_dir {
+            let tls_dir = hearth_text::path::expand(tls_dir).map_err(ClientError::Config)?;
+            config.tls = Some(Tls::read(&tls_dir)?);
         }
         if let Some(name) = namespace
             && name != config.namespace()

@@ -11,6 +11,7 @@
 //! | `jobs/` | execution of jobs on threads of this library |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
 //! | `gpu.rs` | GPUs, their paged caches, and snapshots of blocks |
+//! | `text.rs` | the parsers of sizes, durations and lists |
 //! | `error.rs`, `logs.rs` | exceptions, and events for Python's `logging` |
 
 mod block_results;
@@ -21,6 +22,7 @@ mod job;
 mod jobs;
 mod logs;
 mod memory;
+mod text;
 
 /// The module `hearth._hearth`.
 #[pyo3::pymodule]
@@ -33,4 +35,6 @@ mod _hearth {
     use crate::gpu::{Gpu, GpuBlock, GpuCache, Snapshot, process_counters, socket_dir};
     #[pymodule_export]
     use crate::job::{CompletionQueue, Job};
+    #[pymodule_export]
+    use crate::text::{parse_ms, parse_size, split_list};
 }

@@ -8,7 +8,7 @@ import pytest
 from conftest import BLOCK_BYTES
 
 import hearth
-from hearth.engine.settings import EngineSettings
+from hearth.engine.settings import DeviceSettings, EngineSettings
 from hearth_testkit.tensors import CUDA, Freed, Tensor
 
 KEY = b"k" * 32
@@ -120,7 +120,11 @@ class Settings(EngineSettings):
 
 @pytest.mark.parametrize(
     "options",
-    [{}, {"addr": "a:1", "adr": "b:1"}, *({"addr": "a:1", "load_timeout_ms": wrong} for wrong in (0, "1", 600_001))],
+    [
+        {},
+        {"addr": "a:1", "adr": "b:1"},
+        *({"addr": "a:1", "load_timeout_ms": wrong} for wrong in (0, "soon", "0s", "11min", 600_001)),
+    ],
 )
 def test_invalid_settings_are_refused(monkeypatch, options):
     monkeypatch.delenv("HEARTH_ADDR", raising=False)
@@ -131,6 +135,33 @@ def test_invalid_settings_are_refused(monkeypatch, options):
 def test_engine_addresses_can_come_from_the_environment(monkeypatch):
     monkeypatch.setenv("HEARTH_ADDR", "a:1,b:1")
     assert Settings.read({}).addr == ["a:1", "b:1"]
+
+
+@pytest.mark.parametrize("spelling", ["{0}, {0}", "{0},{0}", "{0},", " {0}\r\n"])
+def test_addresses_are_spelled_as_for_the_command_line(cluster, monkeypatch, spelling):
+    text = spelling.format(cluster[0].addr)
+    monkeypatch.setenv("HEARTH_ADDR", text)
+    for addr in [text, [text], Settings.read({}).addr, Settings.read({"addr": text}).addr]:
+        with hearth.Client(addr, deadline_ms=30_000) as client:
+            key = os.urandom(32)
+            client.put([key], [b"block"])
+            assert list(client.exists([key])) == [True]
+
+
+def test_settings_accept_the_sizes_durations_and_lists_of_the_command_line():
+    class Device(DeviceSettings):
+        config_name = "the file"
+
+    settings = Device.read({"addr": "a:1", "staging_bytes": "1.5 GiB", "load_timeout_ms": "2s", "harmless": "a, b,"})
+    assert (settings.staging_bytes, settings.load_timeout_ms, settings.harmless) == (3 << 29, 2_000, ["a", "b"])
+    with pytest.raises(hearth.ConfigError, match="ring_bytes in the file is '256'; add a unit"):
+        Device.read({"addr": "a:1", "ring_bytes": "256"})
+
+
+def test_the_directory_of_certificates_may_be_in_the_home_directory(monkeypatch):
+    monkeypatch.setenv("HOME", "/nowhere")
+    with pytest.raises(hearth.ConfigError, match=r"cannot read /nowhere/engine/ca\.crt"):
+        hearth.Client("127.0.0.1:1", tls_dir="~/engine")
 
 
 def test_a_closed_client_raises_closed_error(cluster):

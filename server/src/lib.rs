@@ -11,7 +11,7 @@
 //! | `telemetry` | metrics, and the log event and the span of each request |
 //! | `peers` | connections to the block services of other nodes |
 //! | `pool` | the connection of `hearth-pool` to Raft, gRPC and the fabric |
-//! | `restart` | the restart of background work that a node can serve without |
+//! | `status` | the numbers of the whole cluster, for `hearth status` and the console |
 //!
 //! The router of a node is the crate `hearth-router-service`. The HTTP server, the log and the merging of settings are
 //! in `hearth-daemon`.
@@ -53,7 +53,7 @@ mod http;
 mod node;
 mod peers;
 mod pool;
-mod restart;
+pub mod status;
 mod telemetry;
 
 pub use node::process::main;

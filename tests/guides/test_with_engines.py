@@ -183,7 +183,7 @@ def wait_until_stored(terminals: Terminals, block_count: int) -> None:
 def check_loaded_from_hearth(terminals: Terminals, token_count: int) -> None:
     """Checks that `hearth status` shows this number of tokens as `FROM HEARTH`, and that the node has served blocks."""
     # Engines report their tokens periodically.
-    terminals.wait_until(lambda: terminals.read_status()["models"][0]["hearth_tokens"] > 0)
+    terminals.wait_until(lambda: terminals.read_status()["models"][0]["hearth_tokens"])
     (model,) = terminals.read_status()["models"]
     assert model["hearth_tokens"] == token_count
     assert count_node_hits(terminals) > 0

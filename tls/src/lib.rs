@@ -491,7 +491,9 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_file(path: PathBuf) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(&path).map_err(|error| TlsError::UnreadableFile { path, error })
+    let text =
+        hearth_text::file::read_pem(&path).map_err(|error| TlsError::UnreadableFile { path, error })?;
+    Ok(text.into_bytes())
 }
 
 /// Parses the contents of the PEM file at `path`, which must have at least one certificate.

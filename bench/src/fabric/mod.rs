@@ -28,10 +28,10 @@ const RATE_GOAL: f64 = 0.8;
 #[derive(Debug, Args)]
 pub(crate) struct FabricArgs {
     /// Block size; can be repeated.
-    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "10MiB", "32MiB"], value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "10MiB", "32MiB"], value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     block_bytes: Vec<u64>,
     /// Bytes in one get or put, like those of a long prompt.
-    #[arg(long, default_value = "64MiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "64MiB", value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     batch_bytes: u64,
     /// Rounds for each system.
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u8).range(1..))]

@@ -33,10 +33,10 @@ pub(crate) struct StoreArgs {
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Maximum disk usage of Hearth and fio together; at most 1GiB with --quick.
-    #[arg(long, default_value = "4GiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "4GiB", value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     size: u64,
     /// Block size; can be repeated.
-    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "10MiB", "32MiB"], value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_values = ["64KiB", "256KiB", "1MiB", "10MiB", "32MiB"], value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     block_bytes: Vec<u64>,
     /// Transfers in flight; can be repeated [default: powers of 2 from 1 to 32].
     #[arg(long, value_name = "N")]

@@ -29,7 +29,7 @@ pub(crate) struct RecoveryArgs {
     #[arg(long, default_value_t = 100_000)]
     blocks: usize,
     /// Size of each block.
-    #[arg(long, default_value = "16KiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "16KiB", value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     block_bytes: u64,
     #[command(flatten)]
     report: ReportArgs,

@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand, ValueHint, value_parser};
+use clap::{Args, Subcommand, ValueHint};
+use hearth_daemon::settings::path_value;
+use hearth_text::duration::{self, TimeUnit};
 use hearth_tls::CertificateRole;
 
 /// A hundred years. The limit keeps the end of a certificate within the years that X.509 can express.
-const DAYS_MAX: i64 = 36_500;
+const DAYS_MAX: u32 = 36_500;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertsCommand {
@@ -14,10 +16,10 @@ pub(crate) enum CertsCommand {
     #[command(after_help = "Example:\n  hearth certs init")]
     Init {
         /// Folder for the authority. It must not have one yet.
-        #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_name = "DIR")]
+        #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
         authority: PathBuf,
         /// Days for which the authority is valid.
-        #[arg(long, default_value_t = 3_650, value_parser = value_parser!(u32).range(1..=DAYS_MAX), value_name = "N")]
+        #[arg(long, default_value_t = 3_650, value_parser = duration::whole(TimeUnit::Days, 1..=DAYS_MAX), value_name = "N")]
         days: u32,
     },
     /// Creates a folder for --tls-dir, with a new key and its certificate. Logs identify the owner by the folder's name.
@@ -32,10 +34,10 @@ pub(crate) enum CertsCommand {
     #[command(after_help = "Example:\n  hearth certs trust --authority . --authority new node operator")]
     Trust {
         /// Folder of an authority. Repeat it for each one; all others are no longer trusted.
-        #[arg(long = "authority", required = true, value_hint = ValueHint::DirPath, value_name = "DIR")]
+        #[arg(long = "authority", required = true, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
         authorities: Vec<PathBuf>,
         /// Folders that `issue` has created.
-        #[arg(required = true, value_hint = ValueHint::DirPath, value_name = "FOLDER")]
+        #[arg(required = true, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "FOLDER")]
         folders: Vec<PathBuf>,
     },
 }
@@ -47,13 +49,13 @@ pub(crate) struct CertificateArgs {
     #[arg(value_parser = parse_role)]
     pub(crate) role: CertificateRole,
     /// Folder of the certificate. Default: the name of the role or of the namespace.
-    #[arg(value_hint = ValueHint::DirPath)]
+    #[arg(value_hint = ValueHint::DirPath, value_parser = path_value())]
     folder: Option<PathBuf>,
     /// Folder of the authority that signs the certificate.
-    #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_name = "DIR")]
+    #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
     pub(crate) authority: PathBuf,
     /// Days for which the certificate is valid. It ends with its authority at the latest.
-    #[arg(long, default_value_t = 365, value_parser = value_parser!(u32).range(1..=DAYS_MAX), value_name = "N")]
+    #[arg(long, default_value_t = 365, value_parser = duration::whole(TimeUnit::Days, 1..=DAYS_MAX), value_name = "N")]
     pub(crate) days: u32,
 }
 

@@ -1,11 +1,8 @@
 //! Arguments of `connect`.
 
-use std::fmt;
-use std::str::FromStr;
-
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
-use reqwest::Url;
+use hearth_text::url::BaseUrl;
 
 /// The variable with the key for the gateway. It has no flag, because other users of a host can read command lines.
 pub(crate) const API_KEY_VARIABLE: &str = "HEARTH_API_KEY";
@@ -21,7 +18,7 @@ pub(crate) struct ConnectArgs {
     pub(crate) agent: Agent,
     /// Address of hearth-gateway.
     #[arg(long, default_value = "http://127.0.0.1:7500", value_name = "URL")]
-    pub(crate) gateway: GatewayUrl,
+    pub(crate) gateway: BaseUrl,
     /// Name of the model. Default: the gateway's only model.
     #[arg(long, value_name = "NAME")]
     pub(crate) model: Option<String>,
@@ -41,34 +38,4 @@ pub(crate) struct ConnectArgs {
 pub(crate) enum Agent {
     Claude,
     Codex,
-}
-
-/// The address of a gateway, without `/v1` and without a final slash.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct GatewayUrl(String);
-
-impl FromStr for GatewayUrl {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        const FORM: &str = "write http://HOST:PORT or https://HOST:PORT";
-        let url = Url::parse(text).map_err(|error| format!("{error}; {FORM}"))?;
-        if !matches!(url.scheme(), "http" | "https") || url.query().is_some() || url.fragment().is_some() {
-            return Err(FORM.into());
-        }
-        if !url.username().is_empty() || url.password().is_some() {
-            return Err(format!("put the key into the variable {API_KEY_VARIABLE}, and {FORM}"));
-        }
-        Ok(Self(format!(
-            "{}{}",
-            url.origin().ascii_serialization(),
-            url.path().trim_end_matches('/').trim_end_matches("/v1")
-        )))
-    }
-}
-
-impl fmt::Display for GatewayUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
 }

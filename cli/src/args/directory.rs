@@ -20,6 +20,6 @@ pub(crate) struct ResizeArgs {
     #[arg(value_parser = value_parser!(u32).range(i64::from(*DIRECTORY_NODES.start())..=i64::from(*DIRECTORY_NODES.end())))]
     pub(crate) nodes: u32,
     /// Time after which the command stops waiting and fails. The change continues.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 600, value_parser = hearth_text::duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) timeout_seconds: u64,
 }

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum, ValueHint};
+use hearth_daemon::settings::path_value;
 
 #[derive(Debug, Args)]
 #[command(
@@ -16,7 +17,7 @@ use clap::{Args, ValueEnum, ValueHint};
 )]
 pub(crate) struct DoctorArgs {
     /// Settings file of the node on this host.
-    #[arg(long, env = "HEARTH_CONFIG", value_hint = ValueHint::FilePath, value_name = "FILE")]
+    #[arg(long, env = "HEARTH_CONFIG", value_hint = ValueHint::FilePath, value_parser = path_value(), value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Runs only one part of the checks.
     #[arg(long, value_enum, value_name = "PART")]

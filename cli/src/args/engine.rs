@@ -4,9 +4,13 @@ use std::fmt;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::str::FromStr;
 
-use clap::builder::{BoolishValueParser, RangedU64ValueParser};
+use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum, ValueHint, value_parser};
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
+use hearth_text::duration::{self, TimeUnit};
+use hearth_text::list::{self, CommaList};
+use hearth_text::size;
+use hearth_text::url::BaseUrl;
 
 #[derive(Debug, Args)]
 #[command(override_usage = "hearth run [OPTIONS] -- <COMMAND>...")]
@@ -67,8 +71,8 @@ pub(crate) struct EngineSettings {
     pub(crate) run: Option<String>,
     /// Further settings and variables of the engine that do not affect blocks, separated by commas. A wrong entry causes
     /// wrong answers.
-    #[arg(long, env = "HEARTH_HARMLESS", help_heading = SHARING, value_delimiter = ',', value_name = "NAME")]
-    pub(crate) harmless: Option<Vec<String>>,
+    #[arg(long, env = "HEARTH_HARMLESS", help_heading = SHARING, value_parser = list::of(String::from_str), value_name = "NAME")]
+    pub(crate) harmless: Option<Vec<CommaList<String>>>,
 
     /// Publishes the engine's KV events for another router, such as Dynamo's. Hearth's router needs no port. The events have
     /// the tokens of all prompts and no authentication, so the default address is 127.0.0.1. The engine replays them at the
@@ -84,13 +88,13 @@ pub(crate) struct EngineSettings {
     pub(crate) priority: bool,
 
     /// Longest wait for the list of stored blocks. Default: 100.
-    #[arg(long, env = "HEARTH_LOOKUP_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    #[arg(long, env = "HEARTH_LOOKUP_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = parse_timeout_ms, value_name = "MS")]
     pub(crate) lookup_timeout_ms: Option<u64>,
     /// Longest wait for blocks while none arrives. The engine then computes the missing ones. Default: 2000.
-    #[arg(long, env = "HEARTH_LOAD_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    #[arg(long, env = "HEARTH_LOAD_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = parse_timeout_ms, value_name = "MS")]
     pub(crate) load_timeout_ms: Option<u64>,
     /// Longest time to store a block. No request waits for it. Default: 10000.
-    #[arg(long, env = "HEARTH_SAVE_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = timeout_ms(), value_name = "MS")]
+    #[arg(long, env = "HEARTH_SAVE_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = parse_timeout_ms, value_name = "MS")]
     pub(crate) save_timeout_ms: Option<u64>,
 
     /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
@@ -141,6 +145,7 @@ pub(crate) enum EngineRole {
 
 /// Parses `[ADDRESS:]PORT`. The publishers of the engines support only IPv4.
 fn parse_events_address(text: &str) -> Result<SocketAddrV4, &'static str> {
+    let text = text.trim();
     let address = match text.parse() {
         Ok(port) => Some(SocketAddrV4::new(Ipv4Addr::LOCALHOST, port)),
         Err(_) => text.parse().ok(),
@@ -150,26 +155,19 @@ fn parse_events_address(text: &str) -> Result<SocketAddrV4, &'static str> {
         .ok_or("write a port such as 5557, or an IPv4 address and a port such as 10.0.0.7:5557")
 }
 
-fn timeout_ms() -> RangedU64ValueParser {
-    value_parser!(u64).range(1..=CALL_DEADLINE_MS_MAX)
+fn parse_timeout_ms(text: &str) -> Result<u64, String> {
+    duration::whole(TimeUnit::Milliseconds, 1..=CALL_DEADLINE_MS_MAX)(text)
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    match hearth_proto::size::parse(text) {
-        Ok(0) => Err("use a size above 0".into()),
-        // The engines have flags with numbers of GiB.
-        Ok(bytes) if bytes < 1 << 20 && text.parse() == Ok(bytes) => {
-            Err(format!("add a unit, as in {bytes}GiB"))
-        }
-        parsed => parsed.map_err(|error| error.to_string()),
+    match size::parse(text)? {
+        0 => Err("use a size above 0".into()),
+        bytes => Ok(bytes),
     }
 }
 
 fn parse_seconds(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(seconds) if seconds.is_finite() && seconds >= 0.0 => Ok(seconds),
-        _ => Err("use a number of seconds, such as 0.5".into()),
-    }
+    Ok(duration::parse(text, TimeUnit::Seconds)?.as_secs_f64())
 }
 
 #[derive(Debug, Args)]
@@ -177,11 +175,11 @@ fn parse_seconds(text: &str) -> Result<f64, String> {
     hearth verify http://10.0.0.7:8000\n\nExit status 1: a step has failed.")]
 pub(crate) struct VerifyArgs {
     /// The engine that computes a new prompt.
-    #[arg(value_name = "ENGINE_URL")]
-    pub(crate) engine: EngineUrl,
+    #[arg(value_parser = parse_engine_url, value_name = "ENGINE_URL")]
+    pub(crate) engine: BaseUrl,
     /// Another engine of the same model, which loads the prompt.
-    #[arg(long, group = "load", value_name = "URL")]
-    pub(crate) second: Option<EngineUrl>,
+    #[arg(long, group = "load", value_parser = parse_engine_url, value_name = "URL")]
+    pub(crate) second: Option<BaseUrl>,
     /// Empties the engine's own cache, for all of its users, and lets it load the prompt.
     #[arg(long, group = "load")]
     pub(crate) reset_cache: bool,
@@ -196,26 +194,10 @@ pub(crate) struct VerifyArgs {
     pub(crate) api_key: Option<String>,
 }
 
-/// The address of an engine's HTTP interface, without a path.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EngineUrl(String);
-
-impl FromStr for EngineUrl {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let url = text.trim_end_matches('/').trim_end_matches("/v1");
-        match url.strip_prefix("http://") {
-            Some(host) if !host.is_empty() => Ok(Self(url.to_owned())),
-            _ => Err(format!("{text:?} is not the address of an engine without TLS; write http://HOST:PORT")),
-        }
-    }
-}
-
-impl fmt::Display for EngineUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
+/// Parses the URL of an engine. The commands call engines without TLS.
+pub(crate) fn parse_engine_url(text: &str) -> Result<BaseUrl, &'static str> {
+    let url = text.parse::<BaseUrl>().ok().filter(|url| !url.has_tls());
+    url.ok_or("this is not the address of an engine without TLS; write http://HOST:PORT")
 }
 
 /// What `verify` needs to know about a prompt that an engine has computed.

@@ -9,21 +9,28 @@ mod overview;
 mod router;
 mod size;
 mod tenancy;
+#[cfg(test)]
+mod tests;
 
 use std::path::PathBuf;
 
+use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 use clap_complete::Shell;
 use hearth_client::TLS_DIR_VARIABLE;
+use hearth_daemon::settings::{data_path_value, path_value};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::router::KeySeries;
 use hearth_proto::{AckLevel, BlockKey, ClusterId, IdError, Layout, LayoutId, PrefixHash, hex};
+use hearth_text::list::{self, CommaList};
+use hearth_text::{address, duration};
 
 pub(crate) use certs::{CertificateArgs, CertsCommand};
-pub(crate) use connect::{API_KEY_VARIABLE, Agent, ConnectArgs, GatewayUrl};
+pub(crate) use connect::{API_KEY_VARIABLE, Agent, ConnectArgs};
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
-    Engine, EngineConfigArgs, EngineRole, EngineSettings, EngineUrl, RunArgs, SavedPrompt, VerifyArgs,
+    Engine, EngineConfigArgs, EngineRole, EngineSettings, RunArgs, SavedPrompt, VerifyArgs, parse_engine_url,
 };
 pub(crate) use router::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};
@@ -52,16 +59,19 @@ pub(crate) struct Arguments {
 pub(crate) struct ConnectionArgs {
     /// Address of any node (its --listen). Several addresses, separated by commas, are tried in order. Default:
     /// 127.0.0.1:7400.
-    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_ADDR", value_delimiter = ',', value_name = "HOST:PORT")]
-    pub(crate) addr: Vec<String>,
+    #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_ADDR", value_name = "HOST:PORT")]
+    #[arg(value_parser = list::non_empty(address::parse_host_port))]
+    pub(crate) addr: Vec<CommaList<String>>,
     /// Id of the expected cluster. Responses from other clusters are rejected.
     #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub(crate) cluster_id: Option<ClusterId>,
     /// Time limit of each call, in milliseconds.
     #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_DEADLINE_MS", default_value_t = 5_000, value_name = "MS")]
+    #[arg(value_parser = duration::parse_ms)]
     pub(crate) deadline_ms: u64,
     /// Folder with ca.crt, tls.crt and tls.key, for a cluster with TLS.
     #[arg(long, global = true, help_heading = GLOBAL, env = TLS_DIR_VARIABLE, value_hint = ValueHint::DirPath, value_name = "DIR")]
+    #[arg(value_parser = path_value())]
     pub(crate) tls_dir: Option<PathBuf>,
     /// The namespace in which an operator's command works. Default: that of the certificate, or else `default`.
     #[arg(long, global = true, help_heading = GLOBAL, value_parser = parse_namespace, value_name = "NAME")]
@@ -76,7 +86,7 @@ fn parse_namespace(name: &str) -> Result<String, String> {
 impl ConnectionArgs {
     /// Returns `--addr` or its default, which is not set in clap because `doctor` has another one.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        if self.addr.is_empty() { vec!["127.0.0.1:7400".into()] } else { self.addr.clone() }
+        if self.addr.is_empty() { vec!["127.0.0.1:7400".into()] } else { self.addr.concat() }
     }
 }
 
@@ -284,22 +294,31 @@ pub(crate) enum FabricCommand {
 #[derive(Debug, Args)]
 pub(crate) struct ProbeArgs {
     /// Size of one block.
-    #[arg(long, default_value = "1MiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "1MiB", value_parser = parse_block_bytes, value_name = "SIZE")]
     pub(crate) block_bytes: u64,
     /// Number of blocks per transfer.
     #[arg(long, default_value_t = 32, value_name = "N")]
+    #[arg(value_parser = RangedU64ValueParser::<usize>::new().range(1..=CHAIN_BLOCKS_MAX as u64))]
     pub(crate) blocks: usize,
+}
+
+fn parse_block_bytes(text: &str) -> Result<u64, String> {
+    let bytes = hearth_text::size::parse_bytes(text)?;
+    if !(1..=BLOCK_BYTES_MAX as u64).contains(&bytes) {
+        return Err(format!("use a size from 1 B to {}", hearth_text::size::format(BLOCK_BYTES_MAX as u64)));
+    }
+    Ok(bytes)
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  hearth recover --data-dir /var/lib/hearth")]
 pub(crate) struct RecoverArgs {
     /// Data folder of the node.
-    #[arg(long, value_hint = ValueHint::DirPath, value_name = "DIR")]
+    #[arg(long, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
     /// Addresses of other nodes, like --join of hearthd. Needed if their addresses have changed.
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
-    pub(crate) join: Vec<String>,
+    #[arg(long, value_parser = list::non_empty(address::parse_host_port), value_name = "HOST:PORT")]
+    pub(crate) join: Vec<CommaList<String>>,
     /// Recovers the cluster. Without this flag the command only shows what would be lost.
     #[arg(long)]
     pub(crate) yes: bool,
@@ -322,9 +341,10 @@ pub(crate) enum UpgradeCommand {
     hearth put kv.bin -o json | jq -r '.blocks[].hash' | xargs hearth get --out copy.bin")]
 pub(crate) struct PutArgs {
     /// The file, or - for standard input.
+    #[arg(value_parser = data_path_value())]
     pub(crate) file: PathBuf,
     /// Size of one block; the last one may be shorter.
-    #[arg(long, default_value = "1MiB", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "1MiB", value_parser = parse_block_bytes, value_name = "SIZE")]
     pub(crate) block_bytes: u64,
     /// Prefix hash of each block, in order. Default: chained digests of the content.
     #[arg(long = "hash", value_name = "HEX")]
@@ -336,7 +356,7 @@ pub(crate) struct PutArgs {
     #[arg(long, default_value_t = 35, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: u8,
     /// Seconds after which the priority falls back to 35. Default: never, or above 35 a day after the last use.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     #[command(flatten)]
     pub(crate) layout: LayoutArgs,
@@ -350,7 +370,7 @@ pub(crate) struct GetArgs {
     pub(crate) hashes: Vec<PrefixHash>,
     /// File for the concatenated blocks; - is standard output. Default: only the report. The file is written
     /// or replaced only if all blocks were read.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_parser = data_path_value(), value_name = "FILE")]
     pub(crate) out: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) layout: LayoutArgs,

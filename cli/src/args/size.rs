@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::builder::RangedI64ValueParser;
 use clap::{ArgGroup, Args, ValueHint, value_parser};
+use hearth_daemon::settings::path_value;
 use hearth_proto::limits::{NODES_MAX, REPLICAS_MAX};
+use hearth_text::duration::{self, TimeUnit};
 
 /// The arguments that describe a workload. Each of them needs the sessions, their length and a model.
 const WORKLOAD_ARGS: [&str; 18] = [
@@ -46,13 +48,13 @@ pub(crate) struct SizeArgs {
     #[arg(long, value_parser = positive(), value_name = "TOKENS")]
     context_tokens: Option<u32>,
     /// Time for which the blocks of a session stay after its end.
-    #[arg(long, default_value_t = 3_600, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 3_600, value_parser = duration::whole(TimeUnit::Seconds, 0..=u32::MAX), value_name = "SECONDS")]
     pub(crate) retention_seconds: u32,
     /// Mean duration of a session.
-    #[arg(long, default_value_t = 1_800, value_parser = positive(), value_name = "SECONDS")]
+    #[arg(long, default_value_t = 1_800, value_parser = duration::whole(TimeUnit::Seconds, 1..=u32::MAX), value_name = "SECONDS")]
     pub(crate) session_seconds: u32,
     /// Mean time between two requests of a session.
-    #[arg(long, default_value_t = 30, value_parser = positive(), value_name = "SECONDS")]
+    #[arg(long, default_value_t = 30, value_parser = duration::whole(TimeUnit::Seconds, 1..=u32::MAX), value_name = "SECONDS")]
     pub(crate) turn_seconds: u32,
     /// Share of requests whose context the engine no longer has, and loads from Hearth.
     #[arg(long, default_value_t = 25, value_parser = value_parser!(u8).range(0..=100), value_name = "PERCENT")]
@@ -98,7 +100,7 @@ impl SizeArgs {
 #[command(group = ArgGroup::new("source").args(["model_config", "layers", "bytes_per_token"]))]
 pub(crate) struct ModelArgs {
     /// The config.json of the model, in the format of Hugging Face.
-    #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
+    #[arg(long, value_hint = ValueHint::FilePath, value_parser = path_value(), value_name = "FILE")]
     pub(crate) model_config: Option<PathBuf>,
     /// Number of layers, instead of --model-config.
     #[arg(long, requires_all = ["kv_heads", "head_size"], value_parser = positive(), value_name = "N")]
@@ -110,10 +112,10 @@ pub(crate) struct ModelArgs {
     #[arg(long, conflicts_with_all = ["model_config", "bytes_per_token"], value_parser = positive(), value_name = "N")]
     pub(crate) head_size: Option<u32>,
     /// Measured size of a token on all ranks together, instead of a shape.
-    #[arg(long, conflicts_with = "value_bytes", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, conflicts_with = "value_bytes", value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     pub(crate) bytes_per_token: Option<u64>,
     /// Size of an end-of-prompt snapshot on all ranks together, for a model with states or sliding windows.
-    #[arg(long, default_value = "0", value_parser = hearth_proto::size::parse, value_name = "SIZE")]
+    #[arg(long, default_value = "0", value_parser = hearth_text::size::parse_bytes, value_name = "SIZE")]
     pub(crate) snapshot_bytes: u64,
     /// Size of a number in the KV cache: 2 for bfloat16 and float16, 1 for FP8.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..=4), value_name = "BYTES")]

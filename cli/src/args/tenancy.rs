@@ -1,7 +1,8 @@
 //! Arguments of `namespace`, `purge`, `pin`, `retain`, `demote`, `prefetch` and `policy`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use hearth_proto::{LayoutId, PrefixHash, hex, size};
+use hearth_proto::{LayoutId, PrefixHash, hex};
+use hearth_text::{duration, size};
 
 use super::LayoutArgs;
 
@@ -55,7 +56,7 @@ pub(crate) struct PurgeWaitArgs {
     #[arg(long)]
     pub(crate) wait_for_zeros: bool,
     /// How long to wait for the running nodes. They continue after that.
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 600, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) timeout_seconds: u64,
 }
 
@@ -66,7 +67,7 @@ pub(crate) struct NamespacePutArgs {
     /// Name of the namespace: 1 to 64 letters, digits, '-', '_' or '.'.
     pub(crate) name: String,
     /// Storage quota over all nodes, including replicas; 0 is unlimited.
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
+    #[arg(long, value_parser = with_zero_as("none", size::parse), value_name = "SIZE")]
     pub(crate) quota: Option<u64>,
     /// Limit of pinned bytes; 0 allows no pins.
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
@@ -75,14 +76,14 @@ pub(crate) struct NamespacePutArgs {
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: Option<u8>,
     /// Seconds after which that priority falls back to 35; 0 is never, or above 35 a day after the last use.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     /// Seconds after its first put by which a block is removed and then overwritten, even if it is used or pinned. At most
     /// 30 days; 0 is never.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_parser = with_zero_as("none", duration::parse_seconds), value_name = "SECONDS")]
     pub(crate) max_age: Option<u64>,
     /// Number of replicas of each block; 0 uses the cluster policy.
-    #[arg(long)]
+    #[arg(long, value_parser = with_zero_as("policy", str::parse::<u32>))]
     pub(crate) replicas: Option<u32>,
 }
 
@@ -93,7 +94,7 @@ pub(crate) struct PinArgs {
     #[arg(required = true, value_name = "HASH")]
     pub(crate) hashes: Vec<PrefixHash>,
     /// Seconds until the pin ends, unless it is renewed.
-    #[arg(long, default_value_t = 3_600, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 3_600, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: u64,
     /// Id of the pin. Default: a digest of the blocks, so that pinning them again renews the pin.
     #[arg(long, value_name = "HEX")]
@@ -112,7 +113,7 @@ pub(crate) struct RetainArgs {
     #[arg(long, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub(crate) priority: u8,
     /// Seconds after which the priority falls back to 35. Default: never, or above 35 a day after the last use.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
     #[command(flatten)]
     pub(crate) layout: LayoutArgs,
@@ -169,12 +170,20 @@ pub(crate) struct PolicySetArgs {
     #[arg(long)]
     pub(crate) replicas: Option<u32>,
     /// Bytes per second that each node may send to other nodes: replicas, repairs, drains, moves, popular copies and
-    /// prefetches. 0 is the default of 12GiB.
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
+    /// prefetches. Examples: 2GiB/s, 100Gbit/s. 0 is the default of 12GiB/s.
+    #[arg(long, value_parser = with_zero_as("default", size::parse_rate), value_name = "RATE")]
     pub(crate) transfer_rate: Option<u64>,
     /// Seconds over which the share of new blocks for a new or returned node grows; 0 is the default.
-    #[arg(long, value_name = "SECONDS")]
+    #[arg(long, value_parser = with_zero_as("default", duration::parse_seconds), value_name = "SECONDS")]
     pub(crate) ramp: Option<u64>,
+}
+
+/// Returns a parser that also accepts the `word` that the tables print in place of 0.
+fn with_zero_as<T: Default, E>(
+    word: &'static str,
+    parse: fn(&str) -> Result<T, E>,
+) -> impl Fn(&str) -> Result<T, E> + Clone {
+    move |text| if text.trim() == word { Ok(T::default()) } else { parse(text) }
 }
 
 /// Id of a pin: 16 bytes.

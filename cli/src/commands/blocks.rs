@@ -45,13 +45,6 @@ pub(crate) async fn select_served_model(
 /// exit status is "missed" if a block was not stored.
 pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) -> anyhow::Result<ExitStatus> {
     let block_bytes = usize::try_from(args.block_bytes)?;
-    if !(1..=BLOCK_BYTES_MAX).contains(&block_bytes) {
-        let problem = format!(
-            "--block-bytes {block_bytes} is outside 1 to {BLOCK_BYTES_MAX}; choose a size in between"
-        );
-        return Err(BadRequest(problem).into());
-    }
-
     let blocks = read_blocks(&args, block_bytes)?;
     let hashes = prefix_hashes(&args, &blocks)?;
     refuse_served_model(client, &args.layout).await?;

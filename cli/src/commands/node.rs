@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use hearth_client::{CallError, Client, NodeRemoval};
 use hearth_proto::{NodeId, v1};
+use hearth_text::size;
 use serde_json::json;
 
 use super::cluster::unerased::{ErasurePoller, REMEDY, UNKNOWN_LIST, UnerasedNode};
@@ -119,7 +120,7 @@ async fn follow_erasure(client: &Client, node: NodeId, wait: bool) -> anyhow::Re
             return Ok(Some(unerased));
         }
         if unerased.progress != last_progress {
-            eprintln!("node {node}: {}", unerased.progress);
+            output::print_notice(format_args!("node {node}: {}", unerased.progress));
             last_progress = unerased.progress;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -243,7 +244,7 @@ fn print_progress(progress: &v1::ReadProgressResponse) {
         output::print_line(format_args!("node {} {}: {remaining}", node.node_id, node.name));
     }
 
-    let missing_size = output::format_bytes(progress.missing_bytes);
+    let missing_size = size::format(progress.missing_bytes);
     output::print_line(format_args!("replicas missing: {} blocks, {missing_size}", progress.missing_blocks));
 }
 
@@ -262,7 +263,7 @@ fn describe_remaining(drain: &v1::DrainProgress) -> String {
     } else {
         format!("about {} s", drain.eta_seconds)
     };
-    let remaining_size = output::format_bytes(drain.remaining_bytes);
+    let remaining_size = size::format(drain.remaining_bytes);
     format!("{} blocks, {remaining_size} to move, {remaining_time}", drain.remaining_blocks)
 }
 

@@ -6,6 +6,7 @@ use anyhow::Context;
 use hearth_client::{Chain, ChangeResult, Client, Freshness, PrefetchResult, PrefetchTarget};
 use hearth_proto::{BlockKey, NodeId, Priority, Retention, Tier, hex, v1};
 use hearth_server::{NamespaceTotals, findings};
+use hearth_text::size;
 use serde_json::json;
 
 use super::cluster::purge;
@@ -117,7 +118,9 @@ async fn list_namespaces(client: &Client, format: OutputFormat) -> anyhow::Resul
             output::print_table(header, rows);
         }
         if let Some(names) = findings::list(missing_nodes) {
-            eprintln!("hearth: warning: the usage on these nodes is unknown: {names}; see `hearth status`");
+            output::print_notice(format_args!(
+                "hearth: warning: the usage on these nodes is unknown: {names}; see `hearth status`"
+            ));
         }
     }
     Ok(ExitStatus::Done)
@@ -141,15 +144,15 @@ fn namespace_json(namespace: &v1::NamespaceUse, totals: &[NamespaceTotals]) -> O
 
 fn namespace_cells(namespace: &v1::NamespaceUse) -> Option<Vec<String>> {
     let spec = namespace.spec.as_ref()?;
-    let quota = if spec.quota_bytes == 0 { "none".into() } else { output::format_bytes(spec.quota_bytes) };
+    let quota = if spec.quota_bytes == 0 { "none".into() } else { size::format(spec.quota_bytes) };
     let replicas = if spec.replicas == 0 { "policy".into() } else { spec.replicas.to_string() };
     let max_age = if spec.max_age_ms == 0 { "none".into() } else { format!("{} s", spec.max_age_ms / 1_000) };
     Some(vec![
         spec.namespace_id.to_string(),
         spec.name.clone(),
         quota,
-        output::format_bytes(namespace.pinned_bytes),
-        output::format_bytes(spec.pin_quota_bytes),
+        size::format(namespace.pinned_bytes),
+        size::format(spec.pin_quota_bytes),
         spec.default_priority.to_string(),
         replicas,
         max_age,
@@ -177,8 +180,8 @@ pub(crate) async fn pin(client: &Client, format: OutputFormat, args: PinArgs) ->
             "pin {} ends in {} s; {} of {} are pinned",
             hex::encode(&id),
             args.ttl,
-            output::format_bytes(pinned.pinned_bytes),
-            output::format_bytes(pinned.pin_quota_bytes)
+            size::format(pinned.pinned_bytes),
+            size::format(pinned.pin_quota_bytes)
         ));
         if pinned.absent_blocks > 0 {
             output::print_line(format_args!(
@@ -237,14 +240,14 @@ fn print_pins(listed: &v1::ListPinsResponse) {
         rows.push(vec![
             hex::encode(&pin.pin_id),
             pin.blocks.to_string(),
-            output::format_bytes(pin.size_bytes),
+            size::format(pin.size_bytes),
             format!("{remaining_seconds} s"),
         ]);
     }
     output::print_table(&["PIN", "BLOCKS", "SIZE", "EXPIRES IN"], rows);
 
-    let pinned = output::format_bytes(listed.pinned_bytes);
-    let pin_quota = output::format_bytes(listed.pin_quota_bytes);
+    let pinned = size::format(listed.pinned_bytes);
+    let pin_quota = size::format(listed.pin_quota_bytes);
     output::print_line(format_args!("{pinned} of {pin_quota} are pinned"));
 }
 
@@ -403,7 +406,7 @@ fn print_policy(format: OutputFormat, current: &v1::ReadPolicyResponse) -> anyho
 
     let transfer_rate = match policy.transfer_bytes_per_second {
         0 => "default".into(),
-        bytes_per_second => format!("{}/s", output::format_bytes(bytes_per_second)),
+        bytes_per_second => size::format_rate(bytes_per_second),
     };
     let ramp = match policy.ramp_ms {
         0 => "default".into(),

@@ -89,6 +89,11 @@ pub enum FailureCause {
     /// The node refuses this client's certificate, or the client refuses the node's certificate.
     #[error("TLS failed: {0}")]
     Certificate(CertificateRefusal),
+    /// The node uses TLS, and this client has no certificate.
+    #[error(
+        "the node requires TLS; set --tls-dir or HEARTH_TLS_DIR to a directory from `hearth certs issue`"
+    )]
+    TlsRequired,
     /// The node does not have this client's protocol.
     #[error("it runs another build than this client: {0}")]
     OtherBuild(String),

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::local_seed::{are_all_absent, find_local_seed};
 use super::{
-    ClusterChoice, PeerCaller, PeerResult, RetryPolicy, detect_block_ports, halfway_to, record_read_failure,
+    ClusterChoice, PeerCaller, PeerResult, RetryPolicy, examine_seeds, halfway_to, record_read_failure,
 };
 use crate::chain::Chain;
 use crate::config::ClientConfig;
@@ -173,7 +173,7 @@ impl Discovery {
                 return Ok((peer.address.clone(), answer));
             }
         }
-        detect_block_ports(&self.config, &mut failures, deadline).boxed().await;
+        examine_seeds(&self.config, &mut failures, deadline).boxed().await;
         Err(discovery_error(failures, self.config.cluster))
     }
 

@@ -37,7 +37,7 @@ pub(crate) use peer_caller::PeerCaller;
 pub use pins::PinGrant;
 pub(crate) use pins::Pins;
 pub use salts::{SaltSecret, combine_salts};
-pub(crate) use wrong_port::detect_block_ports;
+pub(crate) use wrong_port::examine_seeds;
 
 /// Maximum number of attempts for one client call, including the first.
 pub(crate) const CALL_ATTEMPTS_MAX: u32 = 3;

@@ -1,4 +1,4 @@
-//! Detection of a seed that has the block port of a node, and the search for the right port.
+//! Detection of a seed that requires TLS or has the block port of a node, and the search for the right port.
 //!
 //! The HTTP port of a node names the right port in its answer. The block port only closes a gRPC connection.
 
@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 use hearth_fabric::{Connection, PeerInfo, Transport};
 use hearth_proto::v1;
 use hearth_proto::v1::directory_client::DirectoryClient;
+use hearth_text::address::HostPort;
 use hearth_tls::Tls;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::config::ClientConfig;
 use crate::health::{FailureCause, NodeFailures};
@@ -18,15 +21,12 @@ const LISTEN_PORT_DEFAULT: u16 = 7400;
 /// Time limit for the examination of all seeds. The examination only improves an error, and delays that error this long.
 const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Improves the error for a user who has configured the block port of a node in place of its gRPC port.
+/// Improves the error for a user who has configured the block port of a node in place of its gRPC port, or no
+/// certificate for a node with TLS.
 ///
 /// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the cause of the
 /// failure becomes `BlockPort`, with the right port if it can be found. Returns by `deadline`.
-pub(crate) async fn detect_block_ports(
-    config: &ClientConfig,
-    failures: &mut NodeFailures,
-    deadline: Instant,
-) {
+pub(crate) async fn examine_seeds(config: &ClientConfig, failures: &mut NodeFailures, deadline: Instant) {
     let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
     let tls = config.tls.as_ref();
     for failure in failures.iter_mut() {
@@ -36,6 +36,14 @@ pub(crate) async fn detect_block_ports(
         }
         // A block port accepts a gRPC connection and then closes it.
         if !matches!(failure.cause, FailureCause::Connection(_)) {
+            continue;
+        }
+
+        if tls.is_none()
+            && let Ok(Ok(true)) =
+                tokio::time::timeout_at(deadline.into(), requires_tls(&failure.address)).await
+        {
+            failure.cause = FailureCause::TlsRequired;
             continue;
         }
 
@@ -52,11 +60,24 @@ pub(crate) async fn detect_block_ports(
     }
 }
 
+/// Whether the server at `address` responds to plain text with a TLS alert.
+///
+/// *Source*: RFC 8446, section 5.1.
+async fn requires_tls(address: &str) -> std::io::Result<bool> {
+    const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const ALERT_START: [u8; 2] = [21, 3];
+
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(HTTP2_PREFACE).await?;
+    let mut response_start = [0; 2];
+    stream.read_exact(&mut response_start).await?;
+    Ok(response_start == ALERT_START)
+}
+
 /// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and
 /// returns the one at which that same node answers.
 async fn find_listen_port(block_address: &str, node: &PeerInfo, tls: Option<&Tls>) -> Option<u16> {
-    let (host, block_port) = block_address.rsplit_once(':')?;
-    let block_port: u16 = block_port.parse().ok()?;
+    let HostPort { host, port: block_port } = block_address.parse().ok()?;
     // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.
     for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
         let candidate = ControlPeer::new(&format!("{host}:{port}"), tls)?;

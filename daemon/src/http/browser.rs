@@ -56,7 +56,7 @@ impl OwnHosts {
         let host = host_of(authority);
         let has_tls = request.extensions().get::<HttpPeer>().is_some_and(|peer| peer.has_tls);
         // With TLS, browsers refuse the certificate under a foreign name.
-        if !has_tls && !self.accepts(host) {
+        if !has_tls && !self.accepts(&host) {
             return Some(format!(
                 "the host name {host:?} is unknown; if it belongs to this service, add it with --http-hosts"
             ));
@@ -103,11 +103,11 @@ fn media_type_of(headers: &HeaderMap) -> String {
     media_type.trim().to_ascii_lowercase()
 }
 
-/// Returns the host of `host:port`.
-fn host_of(authority: &str) -> &str {
-    match authority.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => authority,
+/// Returns the host of `host:port`, or the whole text if it has another form.
+fn host_of(authority: &str) -> String {
+    match hearth_text::address::split(authority) {
+        Some((host, _)) => host,
+        None => authority.to_owned(),
     }
 }
 

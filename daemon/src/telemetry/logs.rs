@@ -1,9 +1,10 @@
 //! The log of a process: its format, its level, and protection against text that callers send.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::str::FromStr;
 
+use hearth_text::{list, name};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tracing_subscriber::filter::{LevelFilter, Targets};
@@ -88,10 +89,9 @@ impl FromStr for LogLevel {
     /// Parses a list such as `info,hearth_store=debug`. The parsers of `tracing_subscriber` are not used, because they
     /// take a misspelled level for the name of a module, and then log nothing.
     fn from_str(text: &str) -> Result<Self, LogLevelError> {
-        let text = if text.is_empty() { "info" } else { text };
         let mut default_level = LevelFilter::INFO;
         let mut module_levels = Vec::new();
-        for part in text.split(',').map(str::trim) {
+        for part in list::split(text) {
             match part.split_once('=') {
                 None => default_level = parse_level(part, part)?,
                 Some(("", _)) => return Err(LogLevelError(part.to_owned())),
@@ -211,7 +211,7 @@ fn escape_event(event: &[u8], has_colors: bool) -> String {
 
     let mut escaped = String::with_capacity(text.len() + 1);
     for (offset, character) in text.char_indices() {
-        let is_harmless = !character.is_control() || character == '\t';
+        let is_harmless = !name::is_unprintable(character) || character == '\t';
         if is_harmless || (has_colors && starts_with_color(&text[offset..])) {
             escaped.push(character);
         } else {
@@ -252,16 +252,7 @@ fn escape_json_event(event: &[u8]) -> String {
     if text.len() > EVENT_BYTES_MAX {
         text = truncate_json_event(&text).into();
     }
-
-    let mut escaped = String::with_capacity(text.len() + 1);
-    for character in text.chars() {
-        if character.is_control() {
-            write!(escaped, "\\u{:04x}", u32::from(character)).expect("a string accepts every write");
-        } else {
-            escaped.push(character);
-        }
-    }
-    escaped + "\n"
+    name::escape_json(&text) + "\n"
 }
 
 #[cfg(test)]
@@ -305,9 +296,10 @@ mod tests {
 
     #[test]
     fn a_misspelled_level_is_refused_instead_of_silencing_the_log() {
-        for bad in ["verbose", "info,hearth_store", "hearth_store=loud", "=info", "info,,"] {
+        for bad in ["verbose", "info,hearth_store", "hearth_store=loud", "=info"] {
             assert!(bad.parse::<LogLevel>().is_err(), "{bad}");
         }
+        assert!("info, ,".parse::<LogLevel>().is_ok(), "empty items are ignored, as in every list");
         let enables = |text: &str, target, level| {
             text.parse::<LogLevel>().expect("valid").targets.would_enable(target, &level)
         };

@@ -255,7 +255,7 @@ impl FromStr for RdmaDevices {
         if text.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
-        let addresses: Result<Vec<IpAddr>, _> = split_list(text).map(str::parse).collect();
+        let addresses: Result<Vec<IpAddr>, _> = hearth_text::list::split(text).map(str::parse).collect();
         if let Ok(addresses) = addresses
             && !addresses.is_empty()
         {
@@ -275,7 +275,8 @@ impl DeviceNames {
         let is_prefix = matching == NameMatching::AsNccl && !after_caret.starts_with('=');
         let list = after_caret.strip_prefix('=').unwrap_or(after_caret);
 
-        let names: Vec<PortName> = split_list(list).map(PortName::parse).collect::<Option<_>>()?;
+        let names: Vec<PortName> =
+            hearth_text::list::split(list).map(PortName::parse).collect::<Option<_>>()?;
         if names.is_empty() {
             return None;
         }
@@ -374,7 +375,7 @@ fn is_preferred(address: &NicAddress, wildcard: SocketAddr) -> bool {
 
 /// Splits the comma-separated RDMA addresses that a node reports, and returns as many as a client uses.
 pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
-    split_list(addresses).take(RAILS_MAX)
+    hearth_text::list::split(addresses).take(RAILS_MAX)
 }
 
 /// Returns as many of a node's RDMA addresses as it can advertise. They are in the order of the PCI bus, and are left out
@@ -385,11 +386,6 @@ pub fn limit_rdma_addresses(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     let count =
         (1..=addresses.len().min(RAILS_MAX)).rfind(|count| list_bytes(*count) <= RDMA_ADDRESS_BYTES_MAX);
     spaced(count.unwrap_or(0)).collect()
-}
-
-/// Returns the entries of a comma-separated list, without the empty ones.
-fn split_list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|entry| !entry.is_empty())
 }
 
 /// Logs a warning about this host's configuration, unless this process has logged the same text before. The warning would

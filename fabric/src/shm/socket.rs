@@ -24,7 +24,8 @@ pub fn default_socket_dir() -> Option<PathBuf> {
         if dir == "off" {
             return None;
         }
-        return Some(dir.into());
+        // A node refuses such a value at its start, so no socket is there.
+        return hearth_text::path::expand(dir.into()).ok();
     }
     if let Some(session) = std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
         return Some(PathBuf::from(session).join("hearth"));

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
+use hearth_text::url::BaseUrl;
 use rustls::pki_types::ServerName;
 
 /// Prefix of an engine's URL whose host name resolves to one address for each engine.
@@ -15,7 +16,7 @@ pub struct NamedEngine {
     /// The name in logs, settings and requests.
     pub name: String,
     /// The engine's URL, such as `http://10.0.0.7:8000`.
-    pub url: String,
+    pub url: BaseUrl,
     /// Whether each address of the host is a separate engine, which is then called `NAME-ADDRESS`.
     pub is_dns_group: bool,
     /// For an address behind a host name: that name, which the engine's certificate must have.
@@ -28,25 +29,19 @@ impl FromStr for NamedEngine {
     /// Parses `NAME=URL` or `URL`. With `dns+` before the URL, each address of its host is a separate engine.
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, url) = match text.split_once('=') {
-            Some((name, url)) if !name.contains("://") => (name, url),
+            Some((name, url)) if !name.contains("://") => (name.trim(), url.trim()),
             // An engine without a name is called by its URL, which may contain `=` too.
             _ => (text, text),
         };
         let is_dns_group = url.starts_with(DNS_PREFIX);
         let url = url.strip_prefix(DNS_PREFIX).unwrap_or(url);
 
-        let (scheme, host) = url.split_once("://").unwrap_or_default();
-        if !matches!(scheme, "http" | "https") || host.is_empty() {
-            return Err(format!(
-                "{url:?} is not an address; write NAME=http://HOST:PORT or NAME=https://HOST:PORT"
-            ));
+        if name.is_empty() {
+            return Err("the name is empty; write NAME=http://HOST:PORT".into());
         }
-        Ok(Self {
-            name: name.to_owned(),
-            url: url.trim_end_matches('/').to_owned(),
-            is_dns_group,
-            server_name: None,
-        })
+        let url =
+            url.parse().map_err(|fix| format!("the address of an engine is invalid; after NAME=, {fix}"))?;
+        Ok(Self { name: name.to_owned(), url, is_dns_group, server_name: None })
     }
 }
 
@@ -60,7 +55,7 @@ impl fmt::Display for NamedEngine {
 #[derive(Default)]
 pub(super) struct Resolver {
     /// The engines behind each URL whose host name was resolved.
-    last_answers: HashMap<String, Vec<NamedEngine>>,
+    last_answers: HashMap<BaseUrl, Vec<NamedEngine>>,
 }
 
 impl Resolver {
@@ -90,16 +85,13 @@ impl Resolver {
 
 /// Returns one engine for each address of the host in the URL of `engine`, ordered by name.
 async fn resolve_host(engine: &NamedEngine) -> std::io::Result<Vec<NamedEngine>> {
-    let (scheme, authority) = engine.url.split_once("://").unwrap_or_default();
-    let default_port = if scheme == "https" { "443" } else { "80" };
-    let (host, port) = authority.rsplit_once(':').unwrap_or((authority, default_port));
-    let addresses = tokio::net::lookup_host(format!("{host}:{port}")).await?;
+    let addresses = tokio::net::lookup_host(engine.url.address()).await?;
 
     let mut engines: Vec<_> = addresses
         .map(|address| NamedEngine {
             name: format!("{}-{}", engine.name, address.ip()),
-            url: format!("{scheme}://{address}"),
-            server_name: host.to_owned().try_into().ok(),
+            url: engine.url.at(address),
+            server_name: engine.url.host().to_owned().try_into().ok(),
             is_dns_group: false,
         })
         .collect();
@@ -115,13 +107,16 @@ mod tests {
 
     #[tokio::test]
     async fn each_address_of_a_name_is_an_engine() {
-        let engines: Vec<NamedEngine> = ["a=http://10.0.0.7:8000/", "vllm=dns+http://localhost:81"]
+        let engines: Vec<NamedEngine> = ["a = http://10.0.0.7:8000/v1", "vllm=dns+http://localhost:81"]
             .map(|text| text.parse().expect("valid"))
             .into();
         let found = Resolver::default().resolve(&engines).await;
-        assert_eq!(found[0].url, "http://10.0.0.7:8000");
+        assert_eq!(found[0].url.to_string(), "http://10.0.0.7:8000");
         assert!(
-            found.iter().any(|engine| engine.name == "vllm-127.0.0.1" && engine.url == "http://127.0.0.1:81")
+            found
+                .iter()
+                .any(|engine| engine.name == "vllm-127.0.0.1"
+                    && engine.url.to_string() == "http://127.0.0.1:81")
         );
         assert!(is_called("vllm-127.0.0.1", "vllm") && !is_called("vllm-two", "vllm"));
         assert!("a=ftp://10.0.0.7".parse::<NamedEngine>().is_err());

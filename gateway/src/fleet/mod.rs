@@ -256,7 +256,7 @@ impl Fleet {
         let client = EngineClient::new(&settings.borrow().authorities, named.server_name.clone());
         FollowedEngine {
             fleet: Arc::clone(self),
-            engine: Arc::new(Engine::new(named.name.clone(), &named.url, client)),
+            engine: Arc::new(Engine::new(named.name.clone(), &named.url.to_string(), client)),
             settings: settings.clone(),
             removed: CancellationToken::new(),
             problem: None,

@@ -354,8 +354,10 @@ impl EngineRequest {
             Protocol::Chat | Protocol::Responses | Protocol::Messages => "chat",
         };
 
-        let labels =
-            [("gen_ai_operation_name", operation.to_owned()), ("gen_ai_request_model", answer.model.clone())];
+        let labels = [
+            ("gen_ai_operation_name", operation.to_owned()),
+            ("gen_ai_request_model", hearth_text::name::metric_label(&answer.model)),
+        ];
         metrics::histogram!("gen_ai_server_request_duration", &labels).record(total_s);
         // An answer that is not streamed arrives as a whole.
         if self.request.is_streamed {

@@ -91,7 +91,7 @@ impl FromStr for ModelAlias {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text.split_once('=') {
+        match text.split_once('=').map(|(pattern, model)| (pattern.trim(), model.trim())) {
             Some((pattern, model)) if !pattern.is_empty() && !model.is_empty() => {
                 Ok(Self { pattern: pattern.into(), model: model.into() })
             }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
 use hearth_proto::json::count_values;
+use hearth_text::name::metric_label;
 
 use super::block_hints::{BlockHints, prefixes_to_retain};
 use super::engine_request::EngineRequest;
@@ -320,8 +321,8 @@ impl Gateway {
             };
         let tokens = tenant.settings.retained_tokens.unwrap_or(default_tokens);
 
-        metrics::gauge!("hearth_gateway_retention_budget_tokens", "tenant" => tenant.name.clone(), "model" => served.base.clone())
-            .set(tokens as f64);
+        let labels = [("tenant", metric_label(&tenant.name)), ("model", metric_label(&served.base))];
+        metrics::gauge!("hearth_gateway_retention_budget_tokens", &labels).set(tokens as f64);
         tokens
     }
 }

@@ -5,18 +5,20 @@
 //! here and nowhere else, because they change often.
 
 mod check;
+mod hub;
 mod probe;
 mod rewrite;
 mod template;
 mod tokenizer;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use crate::memory::{Provenance, SegmentCache};
 pub use check::TemplateCheck;
+pub use hub::find_folder;
 pub use rewrite::Rewrites;
 use template::Template;
 use tokenizer::CachedTokenizer;
@@ -93,22 +95,4 @@ impl Model {
     ) -> anyhow::Result<Arc<[u32]>> {
         self.tokenizer.encode(prompt, cache, provenance)
     }
-}
-
-/// Finds the files of a model by the name or path that an engine reports: a folder, or a model in the cache of Hugging
-/// Face.
-pub fn find_folder(root: &str) -> Option<PathBuf> {
-    let folder = PathBuf::from(root);
-    if folder.is_dir() {
-        return Some(folder);
-    }
-
-    let home = match std::env::var_os("HF_HOME") {
-        Some(home) => PathBuf::from(home),
-        None => PathBuf::from(std::env::var_os("HOME")?).join(".cache/huggingface"),
-    };
-    let model = home.join("hub").join(format!("models--{}", root.replace('/', "--")));
-    let revision = std::fs::read_to_string(model.join("refs/main")).ok()?;
-    let snapshot = model.join("snapshots").join(revision.trim());
-    snapshot.is_dir().then_some(snapshot)
 }

@@ -200,8 +200,7 @@ fn read_added_tokens(folder: &Path) -> Option<Vec<Value>> {
 
 /// Returns the content of a JSON file; `None` if the file is missing or invalid.
 fn read_optional_json(path: &Path) -> Option<Value> {
-    let bytes = std::fs::read(path).ok()?;
-    serde_json::from_slice(&bytes).ok()
+    serde_json::from_str(&hearth_text::file::read(path).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -156,7 +156,7 @@ pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
     if let Ok(value) = parse_bounded(json, JSON_VALUES_MAX) {
         return Ok(value);
     }
-    let repaired = replace_lone_surrogates(&String::from_utf8_lossy(json));
+    let repaired = replace_lone_surrogates(&String::from_utf8_lossy(hearth_text::file::without_mark(json)));
     parse_bounded(repaired.as_bytes(), JSON_VALUES_MAX)
 }
 

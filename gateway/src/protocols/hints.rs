@@ -248,14 +248,7 @@ fn parse_duration(ttl: &Value) -> Option<Duration> {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
-    for (unit, unit_seconds) in [("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("", 1.0)] {
-        if let Some(number) = text.strip_suffix(unit)
-            && let Ok(number) = number.parse::<f64>()
-        {
-            return Duration::try_from_secs_f64(number * unit_seconds).ok();
-        }
-    }
-    None
+    hearth_text::duration::parse(&text, hearth_text::duration::TimeUnit::Seconds).ok()
 }
 
 /// Returns the first of some fields of an object that is not null.

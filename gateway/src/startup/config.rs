@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::num::{NonZeroU32, NonZeroU64};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use axum::http::HeaderValue;
 use clap::{Args, Command};
-use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, SettingsFileError};
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, SettingsFileError, path_value};
 use hearth_daemon::telemetry::{LogFormat, LogLevel};
+use hearth_text::duration::{self, TimeUnit};
+use hearth_text::list::{self, CommaList};
+use hearth_text::{address, size};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -42,45 +46,47 @@ const TLS_FILES: [&str; 2] = ["tls.crt", "tls.key"];
 pub struct Settings {
     /// TOML file with settings. The keys are the names of the flags, with underscores; tables [tenants.NAME] have the keys
     /// and the limits of tenants.
-    #[arg(long, value_name = "FILE", env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
+    #[arg(long, value_name = "FILE", value_parser = path_value(), env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
     pub config: Option<PathBuf>,
     /// An engine: a name of your choice, and its address. Can be repeated. With
     /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
-    #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_delimiter = ',')]
-    pub engine: Vec<NamedEngine>,
+    #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_parser = list::non_empty(NamedEngine::from_str))]
+    pub engine: Vec<CommaList<NamedEngine>>,
     /// File with the API key of the engines (their `--api-key`).
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_value())]
     pub engine_key: Option<PathBuf>,
     /// PEM file with the authorities that sign the certificates of engines with https:// addresses. Default: the public ones.
-    #[arg(long, value_name = "FILE", help_heading = FIXED)]
+    #[arg(long, value_name = "FILE", value_parser = path_value(), help_heading = FIXED)]
     pub engine_ca: Option<PathBuf>,
     /// Addresses of Hearth's nodes. Without them, each session keeps its engine unless that is much busier than others.
-    #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',', help_heading = FIXED)]
-    pub addr: Vec<String>,
+    #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", help_heading = FIXED)]
+    #[arg(value_parser = list::non_empty(address::parse_host_port))]
+    pub addr: Vec<CommaList<String>>,
     /// Folder with the certificates for Hearth's nodes: they need the role router, or router/NAME for the engines of a namespace.
-    #[arg(long, value_name = "FOLDER", env = "HEARTH_TLS_DIR", help_heading = FIXED)]
+    #[arg(long, value_name = "FOLDER", value_parser = path_value(), env = "HEARTH_TLS_DIR", help_heading = FIXED)]
     pub tls_dir: Option<PathBuf>,
     /// Folder with the tokenizer and the chat template, or with a subfolder of them for each model, named like the model.
     /// They only make placement faster. The gateway also tries the path or name that the engines report.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "FOLDER", value_parser = path_value())]
     pub model_folder: Option<PathBuf>,
     /// Address for clients.
     #[arg(long, env = "HEARTH_GATEWAY_LISTEN", default_value = "127.0.0.1:7500", help_heading = FIXED)]
+    #[arg(value_parser = address::parse_socket)]
     pub listen: SocketAddr,
     /// Folder with the files tls.crt and tls.key, with which clients use HTTPS. Renewed files apply without a restart.
-    #[arg(long, value_name = "FOLDER")]
+    #[arg(long, value_name = "FOLDER", value_parser = path_value())]
     pub listen_tls_dir: Option<PathBuf>,
     /// File with the API keys of clients, one per line. A line that starts with # is a comment. Addresses that other machines
     /// reach need this or tenants.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_value())]
     pub api_keys: Option<PathBuf>,
     /// File with the keys with which /metrics shows the names of models and engines, one per line. Without keys for clients,
     /// everyone sees them.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = path_value())]
     pub metrics_keys: Option<PathBuf>,
     /// Public host names of a gateway without keys. IP addresses, names without a dot, and private ones need no setting.
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',', help_heading = FIXED)]
-    pub http_hosts: Vec<String>,
+    #[arg(long, value_name = "HOST,...", value_parser = list::of(address::parse_host), help_heading = FIXED)]
+    pub http_hosts: Vec<CommaList<String>>,
     /// Accepts clients from other machines without keys.
     #[arg(long)]
     pub insecure: bool,
@@ -95,21 +101,21 @@ pub struct Settings {
     #[arg(long, value_name = "TOKENS")]
     pub engine_step_tokens: Option<NonZeroU32>,
     /// Seconds for which a request waits while no engine makes progress. The client then receives the status 503.
-    #[arg(long, value_name = "SECONDS", default_value = "60")]
-    pub wait_limit_s: NonZeroU64,
+    #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = duration::whole(TimeUnit::Seconds, 1..=u64::MAX))]
+    pub wait_limit_s: u64,
     /// Seconds without any progress after which the requests of an engine go to others. At most a third of --wait-limit-s applies.
-    #[arg(long, value_name = "SECONDS", default_value = "20")]
-    pub engine_stall_s: NonZeroU64,
+    #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = duration::whole(TimeUnit::Seconds, 1..=u64::MAX))]
+    pub engine_stall_s: u64,
     /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
-    #[arg(long, value_name = "PATTERN=MODEL")]
-    pub alias: Vec<ModelAlias>,
+    #[arg(long, value_name = "PATTERN=MODEL", value_parser = list::non_empty(ModelAlias::from_str))]
+    pub alias: Vec<CommaList<ModelAlias>>,
     /// Fields of requests that engines receive besides the known ones, such as a sampling parameter of a new release.
-    #[arg(long, value_name = "FIELD,...", value_delimiter = ',')]
-    pub pass_fields: Vec<String>,
+    #[arg(long, value_name = "FIELD,...", value_parser = list::of(String::from_str))]
+    pub pass_fields: Vec<CommaList<String>>,
     /// Hosts from which engines may fetch the images, audio, video and files of requests. A host without a port has the
     /// default ports of HTTP and HTTPS. A request with any other URL than these or a data: URL receives the status 400.
-    #[arg(long, value_name = "HOST[:PORT],...", value_delimiter = ',')]
-    pub media_hosts: Vec<MediaHost>,
+    #[arg(long, value_name = "HOST[:PORT],...", value_parser = list::of(MediaHost::from_str))]
+    pub media_hosts: Vec<CommaList<MediaHost>>,
     /// Passes conversations on as clients send them, even if that changes the start of their prompts or an engine refuses them.
     #[arg(long)]
     pub no_rewrites: bool,
@@ -130,7 +136,7 @@ pub struct Settings {
     #[arg(long, value_name = "LEVEL", env = "HEARTH_LOG", default_value = "info")]
     pub log_level: LogLevel,
     /// Milliseconds for which a request waits for the router. Tests lengthen it, so that a busy machine changes no placement.
-    #[arg(long, value_name = "MS", hide = true, help_heading = FIXED)]
+    #[arg(long, value_name = "MS", value_parser = duration::whole(TimeUnit::Milliseconds, 0..=u32::MAX), hide = true, help_heading = FIXED)]
     pub router_timeout_ms: Option<u32>,
     /// The tenants by name.
     #[arg(skip)]
@@ -142,7 +148,7 @@ pub struct Settings {
 
 /// Parses the value of `--memory`.
 fn parse_memory(text: &str) -> Result<usize, String> {
-    let memory_bytes = usize::try_from(hearth_proto::size::parse(text)?).unwrap_or(usize::MAX);
+    let memory_bytes = usize::try_from(size::parse(text)?).unwrap_or(usize::MAX);
     if memory_bytes < MEMORY_BYTES_MIN {
         return Err("the gateway needs at least 1GiB".into());
     }
@@ -191,11 +197,11 @@ impl Settings {
             None => Vec::new(),
         };
         // A request must have time for another engine after the stall was found.
-        let stall_limit = Duration::from_secs(self.engine_stall_s.get()).min(self.wait_limit() / 3);
+        let stall_limit = Duration::from_secs(self.engine_stall_s).min(self.wait_limit() / 3);
         Ok(FleetSettings {
             authorization,
             authorities,
-            engines: self.engine.clone(),
+            engines: self.engine.concat(),
             model_folder: self.model_folder.clone(),
             ranks: RankSettings {
                 requests_max: self.engine_requests.max(1),
@@ -208,7 +214,7 @@ impl Settings {
     /// Returns the longest time for which a request waits for an engine.
     fn wait_limit(&self) -> Duration {
         // A larger time could overflow an instant.
-        Duration::from_secs(self.wait_limit_s.get().min(u32::MAX.into()))
+        Duration::from_secs(self.wait_limit_s.min(u32::MAX.into()))
     }
 
     /// Checks and builds the settings that apply to each request, and reads the files with keys and the certificate.
@@ -235,9 +241,9 @@ impl Settings {
         };
         Ok(Policy {
             priority_order: self.engine_priority,
-            aliases: self.alias.clone(),
-            passed_fields: self.pass_fields.clone(),
-            media_hosts: self.media_hosts.clone(),
+            aliases: self.alias.concat(),
+            passed_fields: self.pass_fields.concat(),
+            media_hosts: self.media_hosts.concat(),
             rewrites: !self.no_rewrites,
             retained_percent: self.retained_percent,
             wait_limit: self.wait_limit(),
@@ -260,7 +266,7 @@ impl Settings {
             "--listen {listen} is reachable from other machines without a key: set --api-keys, bind to 127.0.0.1, or \
              accept the risk with --insecure"
         );
-        if let Some(field) = self.pass_fields.iter().find(|field| is_own_field(field)) {
+        if let Some(field) = self.pass_fields.iter().flatten().find(|field| is_own_field(field)) {
             bail!("the gateway sets or reads the field {field} itself; remove it from `pass_fields`");
         }
         let retained_percent = self.retained_percent;
@@ -273,7 +279,7 @@ impl Settings {
 
     /// Checks that the names of engines are unique, and that tenants use only existing ones.
     fn check_engine_names(&self) -> anyhow::Result<()> {
-        let mut names: Vec<&str> = self.engine.iter().map(|engine| engine.name.as_str()).collect();
+        let mut names: Vec<&str> = self.engine.iter().flatten().map(|engine| engine.name.as_str()).collect();
         names.sort_unstable();
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             bail!("two engines have the name {}; give each its own", pair[0]);
@@ -292,7 +298,7 @@ impl Settings {
 
     /// Whether `name` is that of an engine, or could be that of an address behind a `dns+` host.
     fn has_engine(&self, name: &str) -> bool {
-        self.engine.iter().any(|engine| {
+        self.engine.iter().flatten().any(|engine| {
             if engine.is_dns_group { is_called(name, &engine.name) } else { name == engine.name }
         })
     }
@@ -308,9 +314,13 @@ impl Settings {
     }
 }
 
+fn read_pem(file: &Path) -> anyhow::Result<String> {
+    hearth_text::file::read_pem(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
 fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let certificates: Vec<_> = CertificateDer::pem_file_iter(file)
-        .and_then(|certificates| certificates.collect())
+    let certificates = CertificateDer::pem_slice_iter(read_pem(file)?.as_bytes())
+        .collect::<Result<Vec<_>, _>>()
         .with_context(|| format!("cannot read the certificates in {}", file.display()))?;
     ensure!(!certificates.is_empty(), "{} has no certificate; write one to it in PEM format", file.display());
     Ok(certificates)
@@ -325,7 +335,8 @@ fn read_certified_key(folder: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
         "{} must have the key of tls.crt, in PEM format and without a passphrase",
         key_file.display()
     );
-    let key = PrivateKeyDer::from_pem_file(&key_file).with_context(|| key_advice.clone())?;
+    let key =
+        PrivateKeyDer::from_pem_slice(read_pem(&key_file)?.as_bytes()).with_context(|| key_advice.clone())?;
     let certified_key = CertifiedKey::from_der(chain, key, &crypto_provider()).context(key_advice)?;
     Ok(Arc::new(certified_key))
 }
@@ -342,6 +353,20 @@ fn read_authorization(path: &Path) -> anyhow::Result<HeaderValue> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn everyday_forms_are_accepted() {
+        let text = "\u{FEFF}addr = 'a:1, b:1,'\r\nengine = 'a=http://a:8000/v1, b = http://b:8000/'\r\nwait_limit_s = '2min'\r\n\
+            memory = '1.5 GiB'\r\napi_keys = '~/keys'\r\n[tenants.t]\r\nkeys = '~/t'\r\nengines = 'a, b'\r\n";
+        let settings = read(text, &[]).expect("valid settings");
+        let engines: Vec<String> = settings.engine.concat().iter().map(ToString::to_string).collect();
+        assert_eq!(engines, ["a (http://a:8000)", "b (http://b:8000)"]);
+        assert_eq!(settings.addr.concat(), ["a:1", "b:1"]);
+        assert_eq!((settings.wait_limit_s, settings.memory), (120, 3 << 29));
+        assert_eq!(settings.tenants["t"].engines, ["a", "b"]);
+        let home = std::env::home_dir().expect("tests have a home directory");
+        assert_eq!(settings.key_files().collect::<Vec<_>>(), [home.join("keys"), home.join("t")]);
+    }
+
     fn read(file_text: &str, flags: &[&str]) -> Result<Settings, SettingsFileError> {
         let file = tempfile::NamedTempFile::new().expect("a temporary file");
         std::fs::write(file.path(), file_text).expect("the file is writable");
@@ -355,8 +380,8 @@ mod tests {
         let file = "pass_fields = ['a', 'b']\nhttp_hosts = ['a', 'b']\nretained_percent = 2.5\ninsecure = true\n\
                     no_rewrites = false\n[tenants.one]\nkeys = 'k'";
         let settings = read(file, &["--pass-fields", "c"]).expect("valid settings");
-        assert_eq!(settings.pass_fields, ["c"]);
-        assert_eq!(settings.http_hosts, ["a", "b"]);
+        assert_eq!(settings.pass_fields.concat(), ["c"]);
+        assert_eq!(settings.http_hosts.concat(), ["a", "b"]);
         assert_eq!(settings.retained_percent, 2.5);
         assert!(settings.insecure && !settings.no_rewrites);
         assert_eq!(settings.tenants["one"].keys, Path::new("k"));

@@ -78,7 +78,7 @@ pub async fn main() -> anyhow::Result<()> {
 
     let listen = settings.listen;
     let memory_bytes = settings.memory;
-    let own_hosts = OwnHosts::new(settings.http_hosts.clone());
+    let own_hosts = OwnHosts::new(settings.http_hosts.concat());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let (gateway, _tasks) = start(settings)?;
     let uses_tls = gateway.policy().certificate.is_some();
@@ -194,7 +194,7 @@ async fn drain(
 /// # Errors
 /// The settings are invalid.
 pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
-    let hearth = match settings.addr.as_slice() {
+    let hearth = match settings.addr.concat().as_slice() {
         [] => None,
         seeds => {
             let tls = settings.tls_dir.as_deref().map(Tls::read).transpose()?;

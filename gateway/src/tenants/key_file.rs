@@ -20,9 +20,8 @@ impl KeyFile {
     /// # Errors
     /// The file cannot be read.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let bytes = std::fs::read(path)?;
         // A carriage return alone also ends a line. Otherwise a comment would hide the keys after it.
-        Ok(Self(String::from_utf8_lossy(&bytes).replace("\r\n", "\n").replace('\r', "\n")))
+        Ok(Self(hearth_text::file::read(path)?.replace("\r\n", "\n").replace('\r', "\n")))
     }
 
     /// Returns the digests of all keys. A file without keys is valid, so that the last key can be revoked.
@@ -64,8 +63,8 @@ impl KeyFile {
         for (number, line) in self.key_lines() {
             ensure!(
                 is_key(line),
-                "line {number} is not a key; use only visible ASCII characters without white space, put a comment on a \
-                 line of its own, and save the file as UTF-8, not UTF-16"
+                "line {number} is not a key; use only visible ASCII characters without white space, and put a comment on a \
+                 line of its own"
             );
             keys.push(line);
         }
@@ -107,6 +106,7 @@ mod tests {
             b"\xEF\xBB\xBF#sk-old\r\n a\t\n\xEF\xBB\xBF#sk-older\nb#c \n",
             b"# research\ra\rb#c\r",
             b"# Ren\xE9\na\nb#c\n",
+            b"\xFF\xFEa\0\r\0\n\0b\0#\0c\0",
         ] {
             assert_eq!(file(content).keys().expect("valid lines"), ["a", "b#c"], "{content:?}");
         }

@@ -15,7 +15,9 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use hearth_client::{SaltSecret, combine_salts};
 use hearth_router::queue::TenantShare;
-use serde::Deserialize;
+use hearth_text::{list, path};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer};
 
 use crate::memory::{GatewayMemory, MemoryReservation, PreparationTurn};
 use crate::protocols::{ApiError, ErrorKind};
@@ -40,12 +42,13 @@ const TASK_BYTES: usize = 4 << 10;
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
     /// File with the API keys of the tenant's clients, one per line.
+    #[serde(deserialize_with = "deserialize_path")]
     pub keys: PathBuf,
     /// Separates the tenant's blocks from those of other tenants. The default is derived from a secret. Tenants with
     /// an empty salt share blocks.
     pub cache_salt: Option<String>,
     /// Names of the engines that serve it, such as those with a namespace of their own in the store. The default is all.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "deserialize_list")]
     pub engines: Vec<String>,
     /// Limit of requests per minute. Each choice counts as a request.
     pub requests_per_minute: Option<u32>,
@@ -59,6 +62,26 @@ pub struct TenantSettings {
     pub retained_tokens: Option<usize>,
     /// The tenant's share of the engines while requests wait, of the gateway's memory and of the budget for retention, relative to the other tenants. The default is 1.
     pub weight: Option<f64>,
+}
+
+fn deserialize_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
+    // The message omits the value, which may be a key.
+    path::expand(PathBuf::deserialize(deserializer)?)
+        .map_err(|_| D::Error::custom("the path has an unknown variable or home directory"))
+}
+
+/// Reads an array of names, or a comma-separated list.
+fn deserialize_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a list of names")]
+    enum Names {
+        Array(Vec<String>),
+        Text(String),
+    }
+    match Names::deserialize(deserializer)? {
+        Names::Array(names) => Ok(names),
+        Names::Text(text) => list::non_empty(str::parse::<String>)(&text).map_err(D::Error::custom),
+    }
 }
 
 /// All tenants.

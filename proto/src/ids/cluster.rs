@@ -206,8 +206,8 @@ fn normalize(address: &str) -> (String, u16) {
     if let Ok(socket) = address.parse::<SocketAddr>() {
         return (socket.ip().to_canonical().to_string(), socket.port());
     }
-    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
-    (host.trim_end_matches('.').to_ascii_lowercase(), port.parse().unwrap_or(0))
+    let (host, port) = hearth_text::address::split(address).unwrap_or_else(|| (address.to_owned(), None));
+    (host.trim_end_matches('.').to_ascii_lowercase(), port.unwrap_or(0))
 }
 
 #[cfg(test)]

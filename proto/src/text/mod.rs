@@ -2,4 +2,3 @@
 
 pub mod hex;
 pub mod json;
-pub mod size;

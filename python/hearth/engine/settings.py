@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Self
 
+from .._hearth import parse_ms, parse_size, split_list
 from ..client import DEADLINE_MS_MAX
 from ..errors import ConfigError
 from .segments import SEGMENT_TOKENS
@@ -53,15 +54,30 @@ class EngineSettings:
         unknown_keys = sorted(options.keys() - defaults.keys())
         if unknown_keys:
             raise ConfigError(f"{cls.config_name} has the unknown keys {unknown_keys}; use {sorted(defaults)}")
+        options = {name: cls._parse_text(name, value) for name, value in options.items()}
         for name, value in options.items():
             cls._check_value(name, value, defaults[name])
 
         addr = options.get("addr")
         if not addr:
-            addr = [address for address in os.environ.get("HEARTH_ADDR", "").split(",") if address]
+            addr = split_list(os.environ.get("HEARTH_ADDR", ""))
         if not addr:
             raise ConfigError(f'{cls.config_name} has no "addr"; set it to the HOST:PORT of a Hearth node')
         return cls(**{**options, "addr": addr})
+
+    @classmethod
+    def _parse_text(cls, name: str, value: Any) -> Any:
+        """Converts a size, a duration or a list that is written as for `hearth run`, such as `"4GiB"`, `"2s"` or `"a, b"`."""
+        if not isinstance(value, str):
+            return value
+        try:
+            if name.endswith("_bytes"):
+                return parse_size(value)
+            if name.endswith("_ms"):
+                return parse_ms(value)
+        except ValueError as error:
+            raise ConfigError(f"{name} in {cls.config_name} is {value!r}; {error}") from None
+        return split_list(value) if name == "harmless" else value
 
     @classmethod
     def _check_value(cls, name: str, value: Any, default: Any) -> None:

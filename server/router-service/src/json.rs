@@ -34,6 +34,7 @@ pub(crate) fn parse_json<T: DeserializeOwned>(
     body: &[u8],
     tokens_depth: Option<usize>,
 ) -> Result<T, JsonError> {
+    let body = hearth_text::file::without_mark(body);
     let token_list = tokens_depth.map(|depth| (depth, "token_ids"));
     if count_values(body, token_list) > JSON_VALUES_MAX {
         return Err(JsonError::TooManyValues);

@@ -11,6 +11,7 @@ use hearth_service_common::metrics::latency::{
     LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
 };
 use hearth_service_common::metrics::{BoundedLabel, OTHER_LABEL, reason_label, set_budget};
+use hearth_text::name::metric_label;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
@@ -115,7 +116,10 @@ impl RouterMetrics {
         if is_new_tenant && models.len() >= LABELLED_NAMESPACES_MAX {
             return OTHER_LABEL.into();
         }
-        models.entry(namespace).or_default().value(model, || self.node.display_name(namespace, model))
+        models
+            .entry(namespace)
+            .or_default()
+            .value(model, || metric_label(&self.node.display_name(namespace, model)))
     }
 }
 
@@ -200,9 +204,9 @@ pub fn describe_metrics() {
 
 fn set_partition_gauges(key: &PartitionKey, model: &str, stats: &PartitionStats) {
     let labels = [
-        ("model", model.to_owned()),
-        ("tenant", key.tenant().to_owned()),
-        ("lora", key.lora().unwrap_or_default().to_owned()),
+        ("model", metric_label(model)),
+        ("tenant", metric_label(key.tenant())),
+        ("lora", metric_label(key.lora().unwrap_or_default())),
         ("block_size", key.block_size().to_string()),
     ];
     gauge!("hearth_router_workers", &labels).set(stats.workers as f64);

@@ -8,7 +8,9 @@ pub mod grpc;
 mod memory_budget;
 pub mod metrics;
 pub mod peers;
+mod restart;
 pub mod zmtp;
 
 pub use blocking_work::run_blocking;
 pub use memory_budget::{BudgetPermit, MemoryBudget, receive_bytes_max};
+pub use restart::restart_after_panics;

@@ -38,7 +38,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Salts, Status, Workers};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 96] = [
+pub(crate) const CALLS: [(&str, CallGroup); 99] = [
     ("/hearth.v1.Admin/ReadStatus", Nodes),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -113,12 +113,15 @@ pub(crate) const CALLS: [(&str, CallGroup); 96] = [
     ("/openapi.json", Public),
     ("/", Status),
     ("/console/chart.js", Status),
+    ("/console/cluster.js", Status),
     ("/console/elements.js", Status),
+    ("/console/engines.js", Status),
     ("/console/explain", Status),
     ("/console/main.js", Status),
     ("/console/numbers.js", Status),
     ("/console/problems.js", Status),
     ("/console/router", Status),
+    ("/console/routing.js", Status),
     ("/console/sections.js", Status),
     ("/console/status", Status),
     ("/console/style.css", Status),

@@ -25,7 +25,7 @@ impl Config {
     /// # Errors
     /// [`FileSizeLimitTooLow`]: the node does not start, or does not fill its drives.
     pub fn check_file_size_limit(&self, limit_bytes: u64) -> Result<(), FileSizeLimitTooLow> {
-        let largest_slab_bytes = self.disk.slabs.iter().map(|slab| slab.capacity_bytes).max();
+        let largest_slab_bytes = self.disk.slabs().iter().map(|slab| slab.capacity_bytes).max();
         let needed_bytes =
             self.host_capacity_bytes.max(largest_slab_bytes.unwrap_or(self.nvme_capacity_bytes));
         if limit_bytes < needed_bytes {

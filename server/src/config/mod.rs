@@ -96,6 +96,11 @@ impl Config {
         self.sources.to_table().to_string()
     }
 
+    /// Returns the addresses of `--join`.
+    pub fn seeds(&self) -> Vec<String> {
+        self.join.concat()
+    }
+
     /// Whether other machines can reach a listener without authentication.
     pub fn is_exposed(&self) -> bool {
         self.exposed_listener().is_some()
@@ -258,7 +263,7 @@ mod tests {
             ("--listen", "localhost"),
             ("--rdma-listen", "mlx5_0"),
             ("--rdma-listen", "10.0.0.5:0"),
-            ("--rdma-listen", "10.0.0.5:7403,"),
+            ("--rdma-listen", ","),
             ("--rdma-listen", "10.0.0.5:7403,0.0.0.0:7403"),
             ("--cluster-id", "xyz"),
             ("--host-capacity", "lots"),
@@ -280,7 +285,15 @@ mod tests {
             ("--advertise-host", "10.0.0.1:7400"),
             ("--advertise-host", "[fd00::1]:7400"),
             ("--advertise-host", "[node]"),
-            ("--http-hosts", "a.example.com, "),
+            ("--http-hosts", "a.example.com:443"),
+            ("--write-budget", "8"),
+            ("--directory-memory", "64"),
+            ("--router-memory", "256"),
+            ("--expected-block-size", "256"),
+            ("--nvme-slab", "/a:1GiB,/b:500"),
+            ("--nvme-slab", ""),
+            ("--shutdown-timeout-s", "500ms"),
+            ("--tls-dir", "$HEARTH_UNSET/node"),
         ] {
             let error = resolve(&[flag, bad]).expect_err(bad).to_string();
             assert!(error.contains(flag), "{error}");
@@ -290,6 +303,43 @@ mod tests {
             let error = resolve(&["--config", path]).expect_err(bad).to_string();
             assert!(error.contains(flag) && error.contains(path), "{error}");
         }
+    }
+
+    #[test]
+    fn everyday_forms_give_the_settings_of_the_clean_ones() {
+        let home = std::env::home_dir().expect("tests have a home directory");
+        let clean = format!(
+            "nvme_slab = ['/a:256MiB', '{home}/b:1536MiB']\njoin = ['a:1', 'b:1']\nhttp_hosts = 'a.example,b.example'\n\
+             tls_dir = '{home}/node'\nsocket_dir = '{home}/run'\nwrite_budget = '8TiB'\nremove_down_after_s = 86400\n\
+             election_timeout_ms = 1500\nrdma_listen = '10.0.0.5:7403'\nstorage_only = true\nzone = 'r1'\n",
+            home = home.display()
+        );
+        let typed = "nvme_slab = '/a:256 MiB, ~/b:1.5GiB,'\r\njoin = 'a:1, b:1,'\r\nhttp_hosts = ['a.example', 'b.example']\r\n\
+             tls_dir = '~/node'\r\nsocket_dir = '$HOME/run '\r\nwrite_budget = '8.0 TiB per day'\r\nremove_down_after_s = '24h'\r\n\
+             election_timeout_ms = '1.5s'\r\nrdma_listen = '10.0.0.5:7403, '\r\nstorage_only = true\r\nzone = 'r1 '\r\n";
+        let settings_of = |content: &[u8]| {
+            let file = file("");
+            std::fs::write(file.path(), content).expect("the file is writable");
+            let config = resolve(&["--config", file.path().to_str().expect("a printable path")])?;
+            let disk = config.disk.to_nvme_config("d".into(), 0);
+            let lists = format!("{:?} {disk:?}", config.seeds());
+            let defaults = resolve(&[])?;
+            Ok::<_, ConfigError>((
+                lists,
+                format!("{:?}", Config { config: None, join: Vec::new(), disk: defaults.disk, ..config }),
+            ))
+        };
+
+        let expected = settings_of(clean.as_bytes()).expect("valid settings");
+        let marked = format!("\u{FEFF}{typed}");
+        let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in
+            [typed.as_bytes(), marked.as_bytes(), &utf16, &[b"# Ren\xE9\n", typed.as_bytes()].concat()]
+        {
+            assert_eq!(settings_of(content).expect("valid settings"), expected);
+        }
+        let error = settings_of(b"tls_dir = '/Ren\xE9'").expect_err("Latin-1 in a value").to_string();
+        assert!(error.contains("`tls_dir` has invalid characters; save the file as UTF-8"), "{error}");
     }
 
     #[test]
@@ -324,7 +374,7 @@ mod tests {
         ];
         let config = resolve(&[&slabs[..], &others].concat()).expect("valid settings");
         assert!(config.disk.reuse_failed_extents);
-        assert_eq!((config.disk.slabs.len(), config.nvme_capacity_bytes), (2, 3 << 30));
+        assert_eq!((config.disk.slabs().len(), config.nvme_capacity_bytes), (2, 3 << 30));
         let file = file(&config.to_toml());
         let path = file.path().to_str().expect("a printable path");
         let mut again = resolve(&["--config", path]).expect("the printed settings are valid");

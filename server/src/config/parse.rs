@@ -1,9 +1,10 @@
 //! Parsers for the values of single settings. Each error states a valid form; clap adds the flag and the value found.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use hearth_proto::{DirectoryGroups, limits, size};
+use hearth_proto::{DirectoryGroups, limits};
+use hearth_text::{address, duration, list, size};
 
 use super::ARENA_BYTES_MIN;
 
@@ -24,27 +25,24 @@ pub enum RdmaListen {
     Addresses(Vec<SocketAddr>),
 }
 
-pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))
-}
-
 pub(super) fn address_or_off(text: &str) -> Result<Option<SocketAddr>, String> {
-    if text == "off" {
+    if text.trim() == "off" {
         return Ok(None);
     }
-    address(text).map(Some)
+    address::parse_socket(text).map(Some)
 }
 
 /// Parses the addresses of the RDMA listeners. Port 0 is refused because a node advertises these addresses
 /// before it listens.
 pub(super) fn rdma_listen(text: &str) -> Result<RdmaListen, String> {
+    let text = text.trim();
     if text == "auto" {
         return Ok(RdmaListen::Auto);
     }
     if text == "off" {
         return Ok(RdmaListen::Off);
     }
-    let addresses = text.split(',').map(|part| address(part.trim())).collect::<Result<Vec<_>, _>>()?;
+    let addresses = list::non_empty(address::parse_socket)(text)?;
     if addresses.iter().any(|address| address.port() == 0) {
         return Err("an RDMA address has no port; add one, such as 7403".into());
     }
@@ -70,6 +68,7 @@ pub(super) fn folder_or_off(path: PathBuf) -> Option<PathBuf> {
 
 /// Parses the name of a node or a zone.
 pub(super) fn name(text: &str) -> Result<String, String> {
+    let text = text.trim();
     let is_valid = (1..=64).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
     if !is_valid {
@@ -78,51 +77,14 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses a host name or an IP address. Returns an IPv6 address in brackets, so that a port can follow every result.
-pub(super) fn host(text: &str) -> Result<String, String> {
-    let within_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let address = within_brackets.unwrap_or(text);
-    if address.parse::<Ipv6Addr>().is_ok() {
-        return Ok(format!("[{address}]"));
-    }
-
-    // DNS allows names of up to 253 characters.
-    let is_valid = (1..=253).contains(&text.len())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'));
-    if !is_valid {
-        return Err(format!("{text:?} is not a host; write a host name or an IP address, without a port"));
-    }
-    Ok(text.to_owned())
-}
-
-/// Parses hosts that are separated by commas. An empty text is an empty list.
-pub(super) fn hosts(text: &str) -> Result<Vec<String>, String> {
-    if text.is_empty() {
-        return Ok(Vec::new());
-    }
-    text.split(',').map(|part| host(part.trim())).collect()
-}
-
-/// Parses the address of another node.
-pub(super) fn seed(text: &str) -> Result<String, String> {
-    let seed = text.trim();
-    let (host, port) = seed.rsplit_once(':').unwrap_or_default();
-    let is_url = host.contains("//");
-    let has_port = port.parse::<u16>().is_ok_and(|port| port != 0);
-    if host.is_empty() || is_url || !has_port {
-        return Err("write HOST:PORT, the --listen address of a node".into());
-    }
-    Ok(seed.to_owned())
-}
-
 pub(super) fn directory_groups(text: &str) -> anyhow::Result<DirectoryGroups> {
     let count = text.parse()?;
     Ok(DirectoryGroups::new(count)?)
 }
 
-/// Parses a whole number of seconds, and returns milliseconds. Values above [`SECONDS_MAX`] are reduced to that limit.
+/// Parses a duration in whole seconds, and returns milliseconds. Values above [`SECONDS_MAX`] are reduced to that limit.
 pub(super) fn seconds_as_ms(text: &str) -> Result<u64, String> {
-    let seconds: u64 = text.parse().map_err(|_| "write a whole number of seconds")?;
+    let seconds = duration::parse_seconds(text)?;
     Ok(seconds.min(SECONDS_MAX) * 1_000)
 }
 
@@ -159,6 +121,14 @@ pub(super) fn capacity_bytes_or_zero(text: &str) -> Result<u64, String> {
         return Ok(0);
     }
     capacity_bytes(text)
+}
+
+/// Parses the bytes per day of `--write-budget`. `none` is no limit, as `hearth status` prints it.
+pub(super) fn write_budget(text: &str) -> Result<Option<u64>, String> {
+    if text.trim() == "none" {
+        return Ok(None);
+    }
+    size::parse_per_day(text).map(Some)
 }
 
 pub(super) fn block_bytes(text: &str) -> Result<u64, String> {

@@ -7,13 +7,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
+use clap::builder::{BoolishValueParser, OsStringValueParser, TypedValueParser};
 use clap::{ArgAction, value_parser};
-use hearth_daemon::settings::{FIXED, RELOADED, SettingSources};
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, path_value};
 use hearth_daemon::telemetry::{LogFormat, LogLevel};
 use hearth_fabric::{RdmaDevices, SOCKET_DIR_VARIABLE, default_socket_dir};
 use hearth_proto::limits::{NODES_MAX, RAFT_ELECTION_MS_MAX, REPAIR_GRACE_MS, REPLACE_DOWN_AFTER_MS};
-use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
+use hearth_proto::{ClusterId, ClusterName, DirectoryGroups};
+use hearth_text::duration::{self, TimeUnit};
+use hearth_text::list::{self, CommaList};
+use hearth_text::{address, path, size};
 use hearth_tls::TLS_DIR_VARIABLE;
 
 use super::{DiskConfig, RdmaListen, parse};
@@ -26,8 +29,6 @@ static DEFAULT_DIRECTORY_GROUPS: LazyLock<String> =
 
 /// A value that `off` disables. Under its own name, clap would take the `Option` for a flag that may be absent.
 type OrOff<T> = Option<T>;
-/// A list that one parser checks as a whole. Under its own name, clap would take the `Vec` for a repeated flag.
-type CommaList<T> = Vec<T>;
 
 /// The settings of a node. [`Config::read`] and [`Config::from_arguments`] return them checked.
 #[derive(Debug, Clone, clap::Args)]
@@ -43,7 +44,7 @@ type CommaList<T> = Vec<T>;
 )]
 pub struct Config {
     /// TOML file with settings. The keys are the names of the flags, with underscores.
-    #[arg(long, env = "HEARTH_CONFIG", value_name = "FILE", help_heading = None)]
+    #[arg(long, env = "HEARTH_CONFIG", value_name = "FILE", value_parser = path_value(), help_heading = None)]
     pub config: Option<PathBuf>,
     /// Name of this node, fixed at the first start. A new node with the name of one that is down takes over its
     /// votes; the old node may still return. Default: the host name, a hyphen and the port of --listen.
@@ -53,15 +54,15 @@ pub struct Config {
     // The parser accepts an empty default, because the file may still name a folder.
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
     #[arg(default_value = DEFAULT_DATA_DIR.as_os_str())]
-    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from), hide_default_value = true)]
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from).try_map(path::expand), hide_default_value = true)]
     pub data_dir: PathBuf,
     /// Address of the gRPC services (directory, admin, Raft).
     #[arg(long, env = "HEARTH_LISTEN", value_name = "IP:PORT")]
-    #[arg(default_value = "127.0.0.1:7400", value_parser = parse::address)]
+    #[arg(default_value = "127.0.0.1:7400", value_parser = address::parse_socket)]
     pub listen: SocketAddr,
     /// Address of the block service.
     #[arg(long, env = "HEARTH_DATA_LISTEN", value_name = "IP:PORT")]
-    #[arg(default_value = "127.0.0.1:7401", value_parser = parse::address)]
+    #[arg(default_value = "127.0.0.1:7401", value_parser = address::parse_socket)]
     pub data_listen: SocketAddr,
     /// Addresses of the block service over RDMA. `auto` uses the NICs of --rdma-devices with the port of --data-listen,
     /// unless that is on loopback. 0.0.0.0 uses them with another port. `off` disables RDMA.
@@ -83,18 +84,19 @@ pub struct Config {
     /// Permits a node with --tls-dir to use RDMA. Callers still need their certificates, but the bytes of blocks cross the
     /// RDMA network without encryption.
     #[arg(long, env = "HEARTH_RDMA_UNENCRYPTED", value_name = "BOOL", num_args = 0..=1)]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub rdma_unencrypted: bool,
     /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients must use
     /// the same folder. Without TLS, each of them can read every block in memory there. `off` disables it.
     /// Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
     #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
     #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]
-    #[arg(value_parser = PathBufValueParser::new().map(parse::folder_or_off), hide_default_value = true)]
+    #[arg(value_parser = path_value().map(parse::folder_or_off), hide_default_value = true)]
     pub socket_dir: OrOff<PathBuf>,
     /// Address of the HTTP service: /livez, /readyz, /metrics, /version and the router API (/register, /query and
     /// others).
     #[arg(long, env = "HEARTH_HTTP_LISTEN", value_name = "IP:PORT")]
-    #[arg(default_value = "127.0.0.1:7402", value_parser = parse::address)]
+    #[arg(default_value = "127.0.0.1:7402", value_parser = address::parse_socket)]
     pub http_listen: SocketAddr,
     /// Address that serves only /livez and /readyz, without TLS and on a thread of its own, so that probes do not wait
     /// for other callers of the HTTP service. `off` disables it.
@@ -104,20 +106,20 @@ pub struct Config {
     /// Public host names under which clients reach the HTTP service, separated by commas. IP addresses, names without a
     /// dot, and private ones such as *.internal and *.svc.cluster.local need no setting.
     #[arg(long, env = "HEARTH_HTTP_HOSTS", value_name = "HOST[,HOST]...")]
-    #[arg(default_value = "", value_parser = parse::hosts, hide_default_value = true)]
+    #[arg(default_value = "", value_parser = list::of(address::parse_host), hide_default_value = true)]
     #[arg(help_heading = RELOADED)]
     pub http_hosts: CommaList<String>,
     /// Host name or IP address under which other nodes and clients reach this node. Default: the address that it
     /// listens on, or for 0.0.0.0 the one from which it reaches the nodes of --join.
     #[arg(long, env = "HEARTH_ADVERTISE_HOST", value_name = "HOST")]
-    #[arg(value_parser = parse::host)]
+    #[arg(value_parser = address::parse_host)]
     pub advertise_host: Option<String>,
     /// The --listen addresses of other nodes, separated by commas; the address of this node may be among them. A node
     /// without data joins the cluster that they belong to. Later it finds the others through them if addresses have
     /// changed. Names are resolved again each time.
     #[arg(long, env = "HEARTH_JOIN", value_name = "HOST:PORT[,HOST:PORT]...")]
-    #[arg(value_parser = parse::seed, value_delimiter = ',')]
-    pub join: Vec<String>,
+    #[arg(value_parser = list::non_empty(address::parse_host_port))]
+    pub(super) join: Vec<CommaList<String>>,
     /// Number of nodes without data that form a cluster together, if the nodes of --join belong to none. Without this
     /// flag a node with --join only joins, and a node without --join forms a cluster alone.
     #[arg(long = "expect", env = "HEARTH_EXPECT", value_name = "N")]
@@ -142,12 +144,13 @@ pub struct Config {
     pub zone: Option<String>,
     /// Keeps this node from ever becoming a directory node. It stores blocks, and asks the directory nodes.
     #[arg(long, env = "HEARTH_STORAGE_ONLY", value_name = "BOOL", num_args = 0..=1)]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub storage_only: bool,
     /// Longest election timeout in milliseconds, 400 to 10000; the same on all nodes. Raise it if busy leaders are
     /// deposed. A silent node is declared down after 7.5 times as long.
     #[arg(long, env = "HEARTH_ELECTION_TIMEOUT_MS", value_name = "MS")]
     #[arg(default_value_t = RAFT_ELECTION_MS_MAX)]
-    #[arg(value_parser = value_parser!(u64).range(RAFT_ELECTION_MS_MAX..=10_000))]
+    #[arg(value_parser = duration::whole(TimeUnit::Milliseconds, RAFT_ELECTION_MS_MAX..=10_000))]
     pub election_timeout_ms: u64,
     /// Memory for the directory, if this node is a directory node. Beyond it, new blocks replace old ones. Default: a
     /// quarter of the memory of the host or container.
@@ -156,7 +159,7 @@ pub struct Config {
     pub directory_memory_bytes: Option<u64>,
     /// Allocates all memory for blocks at the start, so that no put waits for a page.
     #[arg(long, env = "HEARTH_PREFAULT_ARENA", value_name = "BOOL")]
-    #[arg(default_value = "true", action = ArgAction::Set)]
+    #[arg(default_value = "true", action = ArgAction::Set, value_parser = BoolishValueParser::new())]
     pub prefault_arena: bool,
     /// Seconds that a directory node may be down before another node copies the directory and replaces it.
     #[arg(long = "replace-down-after-s", env = "HEARTH_REPLACE_DOWN_AFTER_S", value_name = "SECONDS")]
@@ -191,23 +194,25 @@ pub struct Config {
     /// Bytes per day that this node may write to all its drives together, such as 8TiB. Beyond it, new blocks stay in
     /// memory. Durable puts, pins and drains are always written, also with 0. Default: no limit.
     #[arg(long = "write-budget", env = "HEARTH_WRITE_BUDGET", value_name = "SIZE")]
-    #[arg(value_parser = size::parse)]
-    pub write_budget_bytes: Option<u64>,
+    #[arg(default_value = "none", value_parser = parse::write_budget, hide_default_value = true)]
+    pub write_budget_bytes: OrOff<u64>,
     /// Makes this node the tier of remote storage. It takes only the blocks that other nodes would evict, and returns those
     /// that are used again. --data-dir must be an existing folder on the mounted file system. Implies --storage-only.
     #[arg(long, env = "HEARTH_COLD", value_name = "BOOL", num_args = 0..=1)]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub cold: bool,
     /// Keeps this node a separate cache. It neither gives blocks to other nodes for lack of space, nor accepts such blocks.
     /// Replicas and drains are not affected.
     #[arg(long, env = "HEARTH_SEPARATE_CACHE", value_name = "BOOL", num_args = 0..=1)]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub separate_cache: bool,
     /// Time that an unreachable node has to return before its replicas are copied again, in milliseconds.
     #[arg(long, env = "HEARTH_REPAIR_GRACE_MS", value_name = "MS")]
-    #[arg(default_value_t = REPAIR_GRACE_MS, hide = true)]
+    #[arg(default_value_t = REPAIR_GRACE_MS, value_parser = duration::parse_ms, hide = true)]
     pub repair_grace_ms: u64,
     /// Longest time that a put waits for other nodes to confirm its announcement, in milliseconds.
     #[arg(long, env = "HEARTH_ANNOUNCE_TIMEOUT_MS", value_name = "MS")]
-    #[arg(default_value = "20", hide = true)]
+    #[arg(default_value = "20", value_parser = duration::parse_ms, hide = true)]
     pub announce_timeout_ms: u64,
     /// Time after SIGTERM for requests in flight and for writing blocks to disk, in seconds. After that, blocks that
     /// were not put as durable may be lost.
@@ -217,7 +222,7 @@ pub struct Config {
     /// Folder with ca.crt, tls.crt and tls.key. Enables mutual TLS: nodes and clients need certificates of this
     /// authority. Those of nodes need the DNS name `hearth` and the URI `hearth://node`. The files may change while the
     /// node runs.
-    #[arg(long, env = TLS_DIR_VARIABLE, value_name = "DIR")]
+    #[arg(long, env = TLS_DIR_VARIABLE, value_name = "DIR", value_parser = path_value())]
     pub tls_dir: Option<PathBuf>,
     /// Format of the log on standard error.
     #[arg(long, env = "HEARTH_LOG_FORMAT", value_name = "FORMAT")]
@@ -230,6 +235,7 @@ pub struct Config {
     pub log_level: LogLevel,
     /// Allows listeners beyond loopback without TLS. Anyone who can reach such a port can read and write every block.
     #[arg(long, env = "HEARTH_INSECURE", value_name = "BOOL", num_args = 0..=1)]
+    #[arg(value_parser = BoolishValueParser::new())]
     pub insecure: bool,
     /// Prints the resulting settings as TOML and exits.
     #[arg(long, help_heading = None)]

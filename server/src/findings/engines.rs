@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_proto::router::{PromptTokens, SharingState};
 use hearth_proto::v1;
 use hearth_router_service::RunningEngine;
+use hearth_text::name::escape;
 
 use super::catalog::{self, FindingKind};
 use super::{LISTED_MAX, list};
@@ -47,7 +48,7 @@ fn state_finding(kind: &FindingKind, engines: &[RunningEngine], state: SharingSt
         facts.push(format!("{} of {model} ({cause})", list(names)?));
     }
     // `with` would truncate the causes. Their length and their number are bounded already.
-    Some(v1::Finding { facts: printable(&list(facts)?), fix: printable(&fixes.join("; ")), ..kind.with("") })
+    Some(v1::Finding { facts: escape(&list(facts)?), fix: escape(&fixes.join("; ")), ..kind.with("") })
 }
 
 /// Returns the finding that names the models whose engines have recently computed many tokens for one cause. `lost`
@@ -80,7 +81,7 @@ fn token_finding(
             list(names)?
         ));
     }
-    Some(kind.with(&printable(&list(facts)?)))
+    Some(kind.with(&escape(&list(facts)?)))
 }
 
 fn describe_model(engine: &RunningEngine) -> String {
@@ -88,9 +89,4 @@ fn describe_model(engine: &RunningEngine) -> String {
         "default" => format!("model {}", engine.model),
         tenant => format!("model {} in namespace {tenant}", engine.model),
     }
-}
-
-/// Replaces control characters, with which the report of a tenant could control the terminal of an operator.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }

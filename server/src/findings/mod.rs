@@ -32,6 +32,7 @@ use serde_json::{Value, json};
 
 #[cfg(test)]
 pub(crate) use self::catalog::KINDS;
+use self::catalog::{METADATA_STOPPED, NO_LEADER};
 pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
 pub(crate) use self::certificates::CertificateFacts;
 pub use self::certificates::format_expiry;
@@ -60,6 +61,13 @@ pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
 /// Whether the status that a tenant has received shows that the node serves.
 pub fn is_ready(status: &v1::ReadStatusResponse) -> bool {
     !status.findings.iter().any(|finding| finding.code == NOT_READY.code)
+}
+
+/// Whether the node of a status follows the leaders of all Raft groups.
+pub(crate) fn has_current_metadata(status: &v1::ReadStatusResponse) -> bool {
+    let codes = [METADATA_STOPPED.code, NO_LEADER.code, NOT_READY.code];
+    let is_ready = !status.findings.iter().any(|finding| codes.contains(&finding.code.as_str()));
+    is_ready && status.groups.iter().all(|group| group.leader != 0)
 }
 
 /// Returns a finding as the console and `hearth status -o json` show it.

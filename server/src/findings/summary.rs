@@ -93,8 +93,28 @@ fn merge(reports: &[(&v1::Node, &v1::Finding)]) -> v1::Finding {
     if first.is_cluster_wide {
         return first.clone();
     }
-    let facts = reports.iter().map(|(node, finding)| format!("{} ({})", node.name, finding.facts));
+    let facts = if first.code == catalog::SLOW_NODES.code {
+        describe_slow_nodes(reports)
+    } else {
+        reports.iter().map(|(node, finding)| format!("{} ({})", node.name, finding.facts)).collect()
+    };
     v1::Finding { facts: list(facts).unwrap_or_default(), ..first.clone() }
+}
+
+/// Names the slow nodes first, because the nodes that report them are healthy.
+fn describe_slow_nodes(reports: &[(&v1::Node, &v1::Finding)]) -> Vec<String> {
+    let mut reporters_by_facts: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for (node, finding) in reports {
+        reporters_by_facts.entry(&finding.facts).or_default().push(node.name.clone());
+    }
+    let mut facts = Vec::new();
+    for (slow_nodes, reporters) in reporters_by_facts {
+        facts.push(format!(
+            "{slow_nodes} (reported by the clients of {})",
+            list(reporters).unwrap_or_default()
+        ));
+    }
+    facts
 }
 
 #[cfg(test)]
@@ -134,6 +154,13 @@ mod tests {
 
     fn status(version: &str, findings: Vec<v1::Finding>) -> v1::ReadStatusResponse {
         v1::ReadStatusResponse { version: version.into(), findings, ..Default::default() }
+    }
+
+    #[test]
+    fn the_finding_about_slow_nodes_starts_with_these_nodes() {
+        let (nodes, report) = ([node(1), node(2)], status("1.0", vec![catalog::SLOW_NODES.with("n3")]));
+        let findings = summarize(&[(&nodes[0], Ok(&report)), (&nodes[1], Ok(&report))]);
+        assert_eq!(findings[0].facts, "n3 (reported by the clients of n1, n2)");
     }
 
     #[test]

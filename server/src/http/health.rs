@@ -86,8 +86,7 @@ impl NodeHealth {
     pub(crate) fn listen_port(&self) -> Option<u16> {
         let cluster = &self.parts.get()?.cluster;
         let own_node = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
-        let (_, port) = own_node.control_address.rsplit_once(':')?;
-        port.parse().ok()
+        hearth_text::address::split(&own_node.control_address)?.1
     }
 
     /// Whether a Raft group has panicked, from which only a restart of the process recovers. `/livez` then fails.

@@ -83,7 +83,7 @@ async fn advertised_address(config: &Config, bound: SocketAddr) -> Result<String
     if !bound.ip().is_unspecified() {
         return Ok(bound.to_string());
     }
-    let Some(own_ip) = own_address(&config.join, bound).await else {
+    let Some(own_ip) = own_address(&config.seeds(), bound).await else {
         return Err(NodeError::NoAdvertisedHost { address: bound });
     };
     Ok(SocketAddr::new(own_ip, bound.port()).to_string())

@@ -67,7 +67,7 @@ fn joining_node(
     tls: Option<&Tls>,
 ) -> Option<JoiningNode> {
     let identity = data_dir.identity();
-    let seeds = [&config.join[..], &identity.last_members].concat();
+    let seeds = [&config.seeds()[..], &identity.last_members].concat();
     if seeds.is_empty() {
         return None;
     }
@@ -100,11 +100,11 @@ fn new_cluster_name(config: &Config, addresses: &NodeAddresses) -> ClusterName {
     if let Some(name) = &config.cluster_name {
         return name.clone();
     }
-    if config.join.is_empty() {
+    if config.seeds().is_empty() {
         // The first node of such a cluster is the seed of the later ones.
         return ClusterName::from_seeds(&[&addresses.control]);
     }
-    ClusterName::from_seeds(&config.join)
+    ClusterName::from_seeds(&config.seeds())
 }
 
 /// Asks the seeds until a cluster admits this node or it may form one. Meanwhile a temporary gRPC server on `control`

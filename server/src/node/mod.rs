@@ -490,7 +490,7 @@ async fn find_member(
     match membership::resolve(config, data_dir, addresses, tls, control, health, access).await {
         Ok(member) => Ok(member),
         Err(error @ NodeError::Join(JoinError::OldFolder { .. })) => {
-            Err(leave_cluster(data_dir, &config.join, error))
+            Err(leave_cluster(data_dir, &config.seeds(), error))
         }
         Err(error) => Err(error),
     }
@@ -506,7 +506,7 @@ async fn open_cluster(
     tls: Option<Tls>,
 ) -> Result<Cluster, NodeError> {
     if let Err(error) = data_dir.check_metadata() {
-        return Err(leave_cluster(data_dir, &config.join, error.into()));
+        return Err(leave_cluster(data_dir, &config.seeds(), error.into()));
     }
     let start_count = data_dir.count_start()?;
 
@@ -521,7 +521,7 @@ async fn open_cluster(
         cluster_id: member.cluster_id,
         cluster_name: data_dir.identity().cluster_name.clone(),
         epoch: member.epoch,
-        seeds: config.join.clone(),
+        seeds: config.seeds(),
         expected_nodes: config.expected_nodes.unwrap_or(1),
         directory_groups: config.directory_groups,
         name: data_dir.identity().name.clone(),
@@ -543,7 +543,7 @@ async fn open_cluster(
     let cluster = match Cluster::start(cluster_config).await {
         Ok(cluster) => cluster,
         Err(error @ StartError::Damaged { .. }) => {
-            return Err(leave_cluster(data_dir, &config.join, error.into()));
+            return Err(leave_cluster(data_dir, &config.seeds(), error.into()));
         }
         Err(error) => return Err(error.into()),
     };

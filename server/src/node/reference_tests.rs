@@ -46,7 +46,7 @@ fn configuration_page_is_current() {
         &format!(
             "# Configuration\n\nSettings of `hearthd`. Flags take precedence over environment variables, the file \
              of `--config` and the defaults, in this order. The keys of the file are the names of the flags, with \
-             underscores: `data_dir = \"/data\"`. A SIZE is a number of bytes, or has a unit such as `64GiB`. \
+             underscores: `data_dir = \"/data\"`. [Values and files](values.md) has the forms of sizes, durations, lists and paths. \
              Unknown flags and keys are refused. A variable with the prefix `HEARTH_` that no part of Hearth reads \
              causes a warning at the start.\n\n\
              {settings}"

@@ -15,6 +15,7 @@ use hearth_proto::v1::operate_server::OperateServer;
 use hearth_proto::v1::pool_server::PoolServer;
 use hearth_proto::v1::retention_server::RetentionServer;
 use hearth_service_common::MemoryBudget;
+use hearth_service_common::restart_after_panics;
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
 use tokio::task::JoinError;
@@ -30,7 +31,6 @@ use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::peers::DataPortProbe;
 use crate::pool::drain::{HandoffCheck, ProgressTracker};
 use crate::pool::{PoolHints, PoolService};
-use crate::restart::restart_after_panics;
 use crate::telemetry::metrics::transfers::TransferMetrics;
 use crate::telemetry::trace_calls;
 

@@ -27,7 +27,8 @@ pub(crate) fn refresh_pool_metrics(pool: &Pool) {
     for id in pool.usage.ever_slow_node_ids() {
         let Some(node) = pool.host().cluster().node(NodeId(id)) else { continue };
         let is_slow = status.slow_node_ids.contains(&id);
-        gauge!("hearth_peer_slow", "peer" => node.name).set(u8::from(is_slow));
+        gauge!("hearth_peer_slow", "peer" => hearth_text::name::metric_label(&node.name))
+            .set(u8::from(is_slow));
     }
 }
 

@@ -140,7 +140,7 @@ impl ReplayArgs {
 
 /// Parses a block size and checks its range.
 fn parse_block_bytes(text: &str) -> Result<usize, String> {
-    let size = hearth_proto::size::parse(text)?;
+    let size = hearth_text::size::parse_bytes(text)?;
     match usize::try_from(size) {
         Ok(bytes @ 1..=BLOCK_BYTES_MAX) => Ok(bytes),
         _ => Err(format!("the size must be 1 to {BLOCK_BYTES_MAX} bytes")),
@@ -191,8 +191,8 @@ mod tests {
         for text in ["65536", "64KiB", "64Ki", "64 kib", " 65536b "] {
             assert_eq!(parse_block_bytes(text), Ok(65_536), "{text}");
         }
-        assert_eq!(parse_block_bytes("2MiB"), Ok(2 << 20));
-        for bad in ["", "KiB", "0", "-1", "64GiB", "1.5MiB", "99999999999999999999", "65MiB"] {
+        assert_eq!(parse_block_bytes("1.5MiB"), Ok(3 << 19));
+        for bad in ["", "KiB", "0", "-1", "64GiB", "1.5", "99999999999999999999", "65MiB"] {
             assert!(parse_block_bytes(bad).is_err(), "{bad}");
         }
     }

@@ -2,6 +2,7 @@
 
 mod connect;
 mod doctor;
+mod input;
 mod run;
 
 use std::process::Command;

@@ -48,7 +48,7 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
         let (_, page) =
             http_get(cluster.nodes[4].http_port, "/console/status", TIMEOUT).await.expect("the node answers");
         let page: serde_json::Value = serde_json::from_str(&page).expect("the status is JSON");
-        page["cluster"]["nodes"][3]["status"]["nvme"]["blocks"] == 16
+        page["cluster"]["nodes"][3]["store"]["nvme_blocks"] == 16
     })
     .await;
 

@@ -2,12 +2,13 @@
 
 use hearth_client::combine_salts;
 use hearth_harness::TestCluster;
+use hearth_proto::router::ReportEngineRequest;
 use hearth_router::catalog::hashes::local_hashes;
 use serde_json::json;
 
 use super::engine::{Engine, batch, message_pack};
 use super::{BLOCK, post};
-use crate::support::{CommandOutput, hearth, start_nodes, wait_until};
+use crate::support::{CommandOutput, hearth, read_metrics, start_nodes, wait_until};
 
 /// A node that follows two engines: "e" has three blocks, "f" none.
 struct RouterFixture {
@@ -75,6 +76,67 @@ async fn the_prompt_of_a_gateway_tenant_is_found_by_its_name_but_not_with_its_na
     .await;
     assert_eq!(lookup(&["--gateway-tenant=production", "--cache-salt=c"]), Some(3));
     assert_eq!(lookup(&["--cache-salt", &combine_salts("research", "c")]), Some(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_stay_text_in_every_output() {
+    const NAME: &str = "a\nforged\r\x1b[2J\u{9b}\u{202e}";
+    let fixture = RouterFixture::start().await;
+    let port = fixture.cluster.nodes[0].http_port;
+    let mut engines = Vec::new();
+    // The exporter of metrics would print the last two names as the same label.
+    for model in [NAME, r"b\", r"b\\"] {
+        let engine = Engine::start().await;
+        let request = json!({ "model_name": model, "instance_id": NAME, "block_size": BLOCK, "endpoint": engine.endpoint });
+        let (code, response) = post(port, "/register", &request).await;
+        assert_eq!(code, 201, "{response}");
+        engines.push(engine);
+    }
+    let client = fixture.cluster.client(0).await.expect("the node responds");
+    let report = ReportEngineRequest { process: "p".into(), models: vec![NAME.into()], ..Default::default() };
+    client.engines().report(report, None).await.expect("the report is valid");
+
+    let prompt = tokens(1);
+    let run = |command: &[&str]| fixture.run(&[command, &["--model", NAME, "--tokens", &prompt]].concat());
+    wait_until("the engine can get requests", async || run(&["place"]).code == Some(0)).await;
+    let json = run(&["lookup", "-o", "json"]);
+    assert_eq!(json.json()["workers"][0]["instance"], NAME);
+
+    let mut texts = vec![read_metrics(port).await, json.out, fixture.run(&["status"]).all_text()];
+    for command in
+        [&["place"][..], &["place", "--explain"], &["explain"], &["lookup"], &["lookup", "--lora", NAME]]
+    {
+        texts.push(run(command).all_text());
+    }
+    for text in &texts {
+        assert!(text.contains("nforged"), "{text}");
+        assert!(
+            !text.contains(['\r', '\x1b', '\u{9b}', '\u{202e}']) && !text.contains("\nforged"),
+            "{text:?}"
+        );
+    }
+    for label in [r#"workers{model="b\\","#, r#"workers{model="b\\\\","#] {
+        assert_eq!(texts[0].matches(label).count(), 1, "{label}: {}", texts[0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn files_and_bodies_may_have_a_byte_order_mark() {
+    let fixture = RouterFixture::start().await;
+    let file = tempfile::NamedTempFile::new().expect("a temporary file");
+    let marked = format!("\u{FEFF}[{}]\r\n", tokens(3));
+    for content in [marked.clone().into_bytes(), marked.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        std::fs::write(file.path(), content).expect("the file is writable");
+        let path = file.path().to_str().expect("a printable path");
+        let found = fixture.run(&["lookup", "--model", "m", "--tokens-file", path]);
+        assert_eq!(found.code, Some(0), "{}", found.all_text());
+    }
+
+    let url = format!("http://127.0.0.1:{}/v1/lookup", fixture.cluster.nodes[0].http_port);
+    let body = format!("\u{FEFF}{}", json!({ "chain": { "model": "m", "token_ids": [1] } }));
+    let request = reqwest::Client::builder().no_proxy().build().expect("a client").post(url);
+    let response = request.header("content-type", "application/json").body(body).send().await;
+    assert_eq!(response.expect("the node responds").status(), 200);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -150,7 +150,7 @@ async fn every_node_gives_the_answers_of_the_router() {
         let status: Value = serde_json::from_str(&status).expect("JSON");
         let loaded = status["history"]["counters"]["hearth_router_prompt_tokens_total:hearth"].as_array();
         status["router"]["workers"]["m"] == 1
-            && status["models"][0]["tokens"]["hearth"] == 32
+            && status["cluster"]["models"][0]["hearth_tokens"] == 32
             && loaded.and_then(|column| column.last()) == Some(&json!(32))
     })
     .await;

@@ -90,6 +90,33 @@ async fn a_node_ends_the_connections_of_a_removed_authority() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn files_from_editors_on_windows_have_all_their_certificates_and_keys() {
+    let (first, second) =
+        (CertificateAuthority::new().expect("keys"), CertificateAuthority::new().expect("keys"));
+    let of_node = first.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let marked = |pem: &str| format!("\u{FEFF}{}", pem.trim_end().replace('\n', "\r\n"));
+    let read =
+        |file: &str| marked(&std::fs::read_to_string(of_node.path().join(file)).expect("the file exists"));
+    for (file, content) in [
+        ("ca.crt", (marked(&first.pem()) + &marked(&second.pem())).into_bytes()),
+        ("tls.crt", read("tls.crt").encode_utf16().flat_map(u16::to_le_bytes).collect()),
+        ("tls.key", read("tls.key").into_bytes()),
+    ] {
+        std::fs::write(of_node.path().join(file), content).expect("the folder is writable");
+    }
+
+    let folder = tempfile::tempdir().expect("a folder");
+    let node = start_alone(folder.path(), of_node.path()).await;
+    for authority in [&first, &second] {
+        let of_client =
+            authority.issue_role("operator", "hearth://operator").expect("a certificate is issued");
+        std::fs::write(of_client.path().join("ca.crt"), marked(&first.pem()))
+            .expect("the folder is writable");
+        Client::connect(config(&node, Some(of_client.path()))).await.expect("both ends trust each other");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_client_leaves_a_node_of_a_removed_authority() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));

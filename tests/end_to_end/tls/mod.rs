@@ -193,7 +193,7 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     assert!(matches!(refused, Some(DiscoveryError::Certificate { .. })), "{refused:?}");
     let refused = Client::connect(config(&first, None)).await.err();
     assert!(matches!(refused, Some(DiscoveryError::Unreachable(_))), "{refused:?}");
-    assert!(refused.is_some_and(|error| error.to_string().contains("both ends use TLS or neither")));
+    assert!(refused.is_some_and(|error| error.to_string().contains("the node requires TLS; set --tls-dir")));
     wait_for_log(&first, "the peer does not use TLS; set --tls-dir").await;
     // A certificate without the DNS name of nodes is not valid for a node.
     let misnamed = authority.issue_role("engine-7", "hearth://node").expect("a certificate is issued");

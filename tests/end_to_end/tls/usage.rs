@@ -86,7 +86,7 @@ async fn usage_is_the_sum_of_all_nodes_until_the_namespace_is_deleted() {
         let response = deployment.http_get("/console/status").await;
         let (_, body) = response.split_once("\r\n\r\n").expect("a body");
         let status: Value = serde_json::from_str(body).expect("JSON");
-        let largest = &status["cluster"]["namespaces"]["largest"][0];
+        let largest = &status["cluster"]["namespaces"][0];
         largest["name"] == "team-a" && largest["put_bytes"] == 5 * MIB
     })
     .await;

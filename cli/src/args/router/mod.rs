@@ -5,12 +5,15 @@ mod number_file;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum, ValueHint};
+use hearth_daemon::settings::data_path_value;
 use hearth_proto::json::Hash64;
 use hearth_proto::{LayoutId, PrefixHash, hex, router};
+use hearth_text::list::{self, CommaList};
+use hearth_text::url::BaseUrl;
 use serde_json::{Map, Value, json};
 
 use self::number_file::{InputText, read_numbers, read_text};
-use super::{EngineUrl, derive_raw_layout};
+use super::{derive_raw_layout, parse_engine_url};
 use crate::exit::BadRequest;
 
 #[derive(Debug, Args)]
@@ -47,8 +50,8 @@ pub(crate) struct PlaceArgs {
     #[arg(long, value_name = "COUNT")]
     output_tokens: Option<u32>,
     /// Candidate instances. Default: all.
-    #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
-    instances: Vec<String>,
+    #[arg(long, value_parser = list::non_empty(str::parse::<String>), value_name = "NAME,...")]
+    instances: Vec<CommaList<String>>,
     #[command(flatten)]
     pub(crate) chain: ChainArgs,
 }
@@ -98,8 +101,8 @@ pub(crate) struct ChainArgs {
     #[command(flatten)]
     prompt: PromptArgs,
     /// The engine whose /tokenize converts --text and --request to tokens.
-    #[arg(long, value_name = "URL")]
-    pub(crate) engine: Option<EngineUrl>,
+    #[arg(long, value_parser = parse_engine_url, value_name = "URL")]
+    pub(crate) engine: Option<BaseUrl>,
     /// API key of that engine.
     #[arg(long, env = "HEARTH_ENGINE_API_KEY", hide_env_values = true, value_name = "KEY")]
     pub(crate) api_key: Option<String>,
@@ -114,8 +117,8 @@ pub(crate) struct ChainArgs {
     #[arg(long, value_name = "HEX|NAME")]
     layout: Option<LayoutName>,
     /// Prefix hashes of the blocks on the nodes, in chain order. Default: each HASH as 8 bytes.
-    #[arg(long, value_delimiter = ',', requires = "layout", value_name = "HEX,...")]
-    prefix_hashes: Vec<PrefixHash>,
+    #[arg(long, value_parser = list::non_empty(str::parse::<PrefixHash>), requires = "layout", value_name = "HEX,...")]
+    prefix_hashes: Vec<CommaList<PrefixHash>>,
 }
 
 /// The blocks of a prompt, by exactly one kind of name.
@@ -126,23 +129,23 @@ struct PromptArgs {
     #[arg(allow_negative_numbers = true, value_name = "HASH")]
     hashes: Vec<Hash64>,
     /// Token ids of the prompt.
-    #[arg(long, value_delimiter = ',', value_name = "ID,...")]
-    tokens: Vec<u32>,
+    #[arg(long, value_parser = list::non_empty(str::parse::<u32>), value_name = "ID,...")]
+    tokens: Vec<CommaList<u32>>,
     /// File with the token ids: a JSON array, or numbers separated by spaces or commas. - is standard input.
-    #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
+    #[arg(long, value_hint = ValueHint::FilePath, value_parser = data_path_value(), value_name = "FILE")]
     tokens_file: Option<PathBuf>,
     /// Text of the prompt, as for /v1/completions.
     #[arg(long, requires = "engine", value_name = "TEXT")]
     text: Option<String>,
     /// File with the JSON of a request to /v1/chat/completions or /v1/completions. - is standard input.
-    #[arg(long, requires = "engine", value_hint = ValueHint::FilePath, value_name = "FILE")]
+    #[arg(long, requires = "engine", value_hint = ValueHint::FilePath, value_parser = data_path_value(), value_name = "FILE")]
     request: Option<PathBuf>,
     /// File with the hashes, in the format of --tokens-file.
-    #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
+    #[arg(long, value_hint = ValueHint::FilePath, value_parser = data_path_value(), value_name = "FILE")]
     seq_hashes_file: Option<PathBuf>,
     /// Hash of each block's own tokens, as used by Dynamo.
-    #[arg(long, value_delimiter = ',', allow_hyphen_values = true, value_name = "HASH,...")]
-    block_hashes: Vec<Hash64>,
+    #[arg(long, value_parser = list::non_empty(str::parse::<Hash64>), allow_hyphen_values = true, value_name = "HASH,...")]
+    block_hashes: Vec<CommaList<Hash64>>,
 }
 
 impl ChainArgs {
@@ -167,7 +170,7 @@ impl ChainArgs {
 
     /// Sets the tokens of a request from [`Self::tokenize_request`], and its salt unless the command line has one.
     pub(crate) fn set_tokens(&mut self, request: &Value, tokens: Vec<u32>) {
-        self.prompt.tokens = tokens;
+        self.prompt.tokens = vec![tokens];
         if self.cache_salt.is_empty() {
             self.cache_salt = request["cache_salt"].as_str().unwrap_or_default().to_owned();
         }
@@ -180,7 +183,7 @@ impl ChainArgs {
     pub(crate) fn chain(self) -> Result<router::Chain, BadRequest> {
         let stored = self.stored_chain();
         let prompt = self.prompt;
-        let token_ids = values_or_file(prompt.tokens, prompt.tokens_file.as_deref())?;
+        let token_ids = values_or_file(prompt.tokens.concat(), prompt.tokens_file.as_deref())?;
         let seq_hashes = values_or_file(prompt.hashes, prompt.seq_hashes_file.as_deref())?;
         Ok(router::Chain {
             model: self.model,
@@ -190,7 +193,7 @@ impl ChainArgs {
             additional_salt: self.additional_salt,
             token_ids,
             seq_hashes: hash_bits(seq_hashes),
-            block_hashes: hash_bits(prompt.block_hashes),
+            block_hashes: hash_bits(prompt.block_hashes.concat()),
             cache_salt: self.cache_salt,
             stored,
         })
@@ -199,7 +202,8 @@ impl ChainArgs {
     /// Returns the layout and the prefix hashes under which the nodes store the blocks, if `--layout` is given.
     fn stored_chain(&self) -> Option<router::StoredChain> {
         let LayoutName(LayoutId(layout_id)) = self.layout?;
-        let prefix_hashes = self.prefix_hashes.iter().map(|hash| hash.as_bytes().to_vec().into()).collect();
+        let prefix_hashes =
+            self.prefix_hashes.iter().flatten().map(|hash| hash.as_bytes().to_vec().into()).collect();
         Some(router::StoredChain { layout_id: layout_id.to_vec().into(), prefix_hashes })
     }
 }
@@ -216,7 +220,7 @@ impl PlaceArgs {
             output_tokens: self.output_tokens,
             urgency: self.urgency.into(),
             session: self.session,
-            instances: self.instances,
+            instances: self.instances.concat(),
             explain: self.explain,
             dry_run: !self.reserve,
             ..router::PlacePromptRequest::default()

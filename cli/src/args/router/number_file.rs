@@ -45,21 +45,21 @@ pub(super) fn read_text(path: &Path) -> Result<InputText, BadRequest> {
     let name = if is_stdin { "standard input".to_owned() } else { path.display().to_string() };
     let result =
         if is_stdin { read_bounded(std::io::stdin()) } else { File::open(path).and_then(read_bounded) };
-    let text = result.map_err(|error| BadRequest(format!("cannot read {name}: {error}")))?;
+    let bytes = result.map_err(|error| BadRequest(format!("cannot read {name}: {error}")))?;
 
-    if text.len() > ROUTER_REQUEST_BYTES_MAX {
+    if bytes.len() > ROUTER_REQUEST_BYTES_MAX {
         return Err(BadRequest(format!(
             "{name} has more than {ROUTER_REQUEST_BYTES_MAX} bytes; use a shorter prompt"
         )));
     }
-    Ok(InputText { name, text })
+    Ok(InputText { name, text: hearth_text::file::decode(&bytes).into_owned() })
 }
 
 /// Reads at most one byte more than the limit, so that the caller can detect an oversized file.
-fn read_bounded(source: impl Read) -> std::io::Result<String> {
-    let mut text = String::new();
-    source.take(ROUTER_REQUEST_BYTES_MAX as u64 + 1).read_to_string(&mut text)?;
-    Ok(text)
+fn read_bounded(source: impl Read) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(ROUTER_REQUEST_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 /// Parses a JSON array, or numbers that are separated by spaces or commas.

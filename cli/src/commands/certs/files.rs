@@ -114,7 +114,7 @@ fn write_temporary(folder: &Path, text: &str, mode: u32) -> io::Result<NamedTemp
 
 /// Reads a file. The error for a missing one depends on the command that creates it.
 fn read_text(path: &Path) -> Result<String, CertsError> {
-    let source = match fs::read_to_string(path) {
+    let source = match hearth_text::file::read_pem(path) {
         Ok(text) => return Ok(text),
         Err(source) => source,
     };

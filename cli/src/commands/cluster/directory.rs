@@ -7,6 +7,7 @@ use anyhow::bail;
 use futures::future::join_all;
 use hearth_client::Client;
 use hearth_proto::{GroupId, v1};
+use hearth_text::size;
 use serde_json::json;
 
 use super::{node_json, print_nodes};
@@ -146,7 +147,7 @@ fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
         return Some(cells);
     }
 
-    let mut memory = output::format_bytes(latest.memory_bytes);
+    let mut memory = size::format(latest.memory_bytes);
     if views.iter().any(|view| view.is_full) {
         memory += " (full)";
     }

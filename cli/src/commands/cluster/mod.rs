@@ -9,6 +9,8 @@ pub(super) mod usage;
 
 use hearth_client::Client;
 use hearth_proto::{ClusterId, v1};
+use hearth_server::status::{node_json, role_name, state_name};
+use hearth_text::size;
 use serde_json::json;
 
 pub(crate) use self::directory::directory;
@@ -16,30 +18,6 @@ pub(crate) use self::status::status;
 use crate::args::OutputFormat;
 use crate::exit::ExitStatus;
 use crate::output;
-
-fn role_name(node: &v1::Node) -> &'static str {
-    if node.voter {
-        "voter"
-    } else if node.directory {
-        "directory"
-    } else if node.is_cold {
-        "cold"
-    } else {
-        "storage"
-    }
-}
-
-fn state_name(node: &v1::Node) -> &'static str {
-    match node.state() {
-        v1::NodeState::Up => "up",
-        v1::NodeState::Down if node.is_replaced => "replaced",
-        v1::NodeState::Down if node.is_stopped => "stopped",
-        v1::NodeState::Down => "down",
-        v1::NodeState::Draining => "draining",
-        v1::NodeState::Removed => "removed",
-        v1::NodeState::Unspecified => "unknown",
-    }
-}
 
 /// Formats the id of a cluster, or returns "?" if the bytes are no valid id.
 fn format_cluster_id(bytes: &[u8]) -> String {
@@ -96,26 +74,7 @@ fn node_cells(node: &v1::Node) -> Vec<String> {
         node.incarnation.to_string(),
         node.control_address.clone(),
         node.data_address.clone(),
-        output::format_bytes(node.host_capacity_bytes),
-        output::format_bytes(node.nvme_capacity_bytes),
+        size::format(node.host_capacity_bytes),
+        size::format(node.nvme_capacity_bytes),
     ]
-}
-
-pub(super) fn node_json(node: &v1::Node) -> serde_json::Value {
-    json!({
-        "node_id": node.node_id,
-        "name": node.name,
-        "state": state_name(node),
-        "role": role_name(node),
-        "voter": node.voter,
-        "storage_only": node.storage_only,
-        "cold": node.is_cold,
-        "zone": node.zone,
-        "command_version": node.command_version,
-        "incarnation": node.incarnation,
-        "control_address": node.control_address,
-        "data_address": node.data_address,
-        "host_capacity_bytes": node.host_capacity_bytes,
-        "nvme_capacity_bytes": node.nvme_capacity_bytes,
-    })
 }

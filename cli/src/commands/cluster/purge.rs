@@ -8,6 +8,7 @@ use futures::StreamExt;
 use hearth_client::{CallError, Client};
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{LayoutId, v1};
+use hearth_text::size;
 use serde::Serialize;
 use serde_json::json;
 
@@ -164,7 +165,7 @@ async fn wait_for_running_nodes(
 
         let line = format!("{}; {progress}", state.describe_revocation());
         if line != last_line {
-            eprintln!("{line}");
+            output::print_notice(&line);
             last_line = line;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -214,7 +215,7 @@ impl PurgeState {
         };
         let mut text = format!("{}: {}", node.name, node.progress);
         if node.left_bytes > 0 {
-            text = format!("{text}, at most {} left", output::format_bytes(node.left_bytes));
+            text = format!("{text}, at most {} left", size::format(node.left_bytes));
         }
         Some(text)
     }
@@ -267,7 +268,7 @@ fn print_pending_nodes(nodes: &[PendingNode]) {
         let drive_writes = left_bytes as f64 / capacity_bytes as f64;
         output::print_line(format_args!(
             "the running nodes still write at most {} of zeros, which is the wear of {drive_writes:.2} drive writes",
-            output::format_bytes(left_bytes)
+            size::format(left_bytes)
         ));
     }
 }
@@ -295,9 +296,10 @@ async fn print_state(
         return output::print_json(&document);
     }
 
-    let purge_rows = state.purges.iter().map(|purge| {
-        vec![purge.subject.clone(), purge.blocks.to_string(), output::format_bytes(purge.zeroed_bytes)]
-    });
+    let purge_rows = state
+        .purges
+        .iter()
+        .map(|purge| vec![purge.subject.clone(), purge.blocks.to_string(), size::format(purge.zeroed_bytes)]);
     output::print_table(&["PURGE", "ERASED BLOCKS", "ZEROS WRITTEN"], purge_rows);
     if !state.purges.is_empty() {
         output::print_line(state.describe_revocation());

@@ -24,7 +24,7 @@ pub(crate) async fn recover(
     let tls = tls_dir.map(Tls::read).transpose()?;
     check_membership_formats(&args.data_dir)?;
     let data_dir = DataDir::open_existing(&args.data_dir)?;
-    let survivor = Survivor::open(data_dir, &args.join, tls.as_ref()).await?;
+    let survivor = Survivor::open(data_dir, &args.join.concat(), tls.as_ref()).await?;
 
     if format == OutputFormat::Table {
         print_losses(&survivor)?;

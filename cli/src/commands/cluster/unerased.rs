@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_client::{CallError, Client};
 use hearth_proto::{NodeId, v1};
+use hearth_text::size;
 use serde::Serialize;
 
 use crate::output;
@@ -142,7 +143,7 @@ fn describe(
 
 fn describe_progress(progress: &v1::PurgeProgress) -> String {
     let step = &progress.step;
-    let left = output::format_bytes(progress.left_bytes);
+    let left = size::format(progress.left_bytes);
     match progress.eta_seconds {
         _ if progress.left_bytes == 0 => step.clone(),
         0 => format!("{step}, at most {left} left"),

@@ -4,8 +4,7 @@ use futures::{StreamExt, stream};
 use hearth_client::{Client, ClientConfig};
 use hearth_proto::v1;
 use hearth_server::NamespaceTotals;
-
-use crate::output::format_bytes;
+use hearth_text::size;
 
 /// Maximum number of nodes that are asked concurrently. Each takes a connection, and a shell often allows 1,024 files.
 pub(super) const NODES_IN_FLIGHT_MAX: usize = 128;
@@ -65,7 +64,7 @@ fn usage_cells(namespace: &NamespaceTotals) -> Vec<String> {
         usage.displaced_bytes,
     ];
     let mut cells = vec![namespace.name.clone()];
-    cells.extend(sizes.map(format_bytes));
+    cells.extend(sizes.map(size::format));
     cells
 }
 

@@ -29,8 +29,8 @@ pub(super) enum CertificateUser {
 impl CertificateUser {
     /// Returns the user of the folder `dir`, which the settings of the node name.
     pub(super) fn of_setting(dir: &Path) -> Self {
-        let is_from_environment =
-            std::env::var_os("HEARTH_TLS_DIR").is_some_and(|value| Path::new(&value) == dir);
+        let is_from_environment = std::env::var_os("HEARTH_TLS_DIR")
+            .is_some_and(|value| hearth_text::path::expand(value.into()).is_ok_and(|path| path == dir));
         if is_from_environment { Self::NodeOrOperator } else { Self::Node }
     }
 }
@@ -129,8 +129,8 @@ fn read_certificate(dir: &Path) -> Result<Certificate, String> {
 
 /// Returns the blocks of a PEM file up to the first malformed one; none if the file cannot be read.
 fn read_pem_blocks(path: &Path) -> Vec<Pem> {
-    let bytes = std::fs::read(path).unwrap_or_default();
-    Pem::iter_from_buffer(&bytes).map_while(Result::ok).collect()
+    let text = hearth_text::file::read_pem(path).unwrap_or_default();
+    Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok).collect()
 }
 
 /// Whether a certificate has the DNS name that clients expect of every node.

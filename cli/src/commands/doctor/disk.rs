@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
 use hearth_server::config::Config;
 use hearth_store::NvmeConfig;
+use hearth_text::size;
 use rustix::fs::{Access, OFlags, access, fcntl_setfl, statfs, statvfs};
 
 use super::finding::Finding;
-use crate::output::format_bytes;
 
 /// Size of a read or write of the speed test.
 const TRANSFER_BYTES: usize = 4 << 20;
@@ -91,7 +91,7 @@ impl DiskFacts {
             return facts;
         }
 
-        let mut slabs = config.disk.slabs.clone();
+        let mut slabs = config.disk.slabs();
         if slabs.is_empty() {
             slabs = NvmeConfig::one_file(config.data_dir.join("blocks"), config.nvme_capacity_bytes).slabs;
         }
@@ -204,8 +204,8 @@ impl FileSystem {
     /// and that at least half of that reserve is still free. A warning proposes the capacity that would fit.
     fn space_finding(&self) -> Finding {
         let folder = self.folder.display();
-        let free = format_bytes(self.free_bytes);
-        let capacity = format_bytes(self.capacity_bytes);
+        let free = size::format(self.free_bytes);
+        let capacity = size::format(self.capacity_bytes);
         let fitting_bytes = (self.free_bytes + self.allocated_bytes).saturating_sub(self.reserve_bytes());
         if fitting_bytes >= self.capacity_bytes && self.free_bytes >= self.reserve_bytes() / 2 {
             return Finding::ok("disk", format!("{folder} has {free} free, enough for {capacity} of blocks"));

@@ -4,6 +4,7 @@ use std::fmt;
 
 use hearth_proto::v1;
 pub(super) use hearth_server::findings::list;
+use hearth_text::name::escape;
 use serde::Serialize;
 
 /// What a check found. Warnings and errors always have a fix.
@@ -81,10 +82,10 @@ impl fmt::Display for Finding {
             Level::Warning => "WARNING",
             Level::Error => "ERROR",
         };
-        write!(f, "{level:<8} {:<14} {}", self.check, self.message)?;
+        write!(f, "{level:<8} {:<14} {}", self.check, escape(&self.message))?;
         if let Some(fix) = &self.fix {
             // The fix begins below the message.
-            write!(f, "\n{:<23} fix: {fix}", "")?;
+            write!(f, "\n{:<23} fix: {}", "", escape(fix))?;
         }
         Ok(())
     }

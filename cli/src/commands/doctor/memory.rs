@@ -2,10 +2,10 @@
 
 use hearth_server::config::Config;
 use hearth_server::{MemoryPlan, SystemMemory};
+use hearth_text::size;
 
 use super::finding::Finding;
 use super::read_text;
-use crate::output::format_bytes;
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 /// The counts of huge pages of that size. `vm.nr_hugepages` counts those of the default size, often 512 MiB on arm64.
@@ -74,7 +74,7 @@ impl MemoryFacts {
         if !self.is_running && self.system.free_bytes < needed_bytes {
             return Finding::warning(
                 "memory",
-                format!("{message}, but only {} is free", format_bytes(self.system.free_bytes)),
+                format!("{message}, but only {} is free", size::format(self.system.free_bytes)),
                 "lower --host-capacity or stop other programs; otherwise the kernel may kill the node",
             );
         }
@@ -82,8 +82,8 @@ impl MemoryFacts {
     }
 
     fn describe_need(&self, needed_bytes: u64) -> String {
-        let needed = format_bytes(needed_bytes);
-        let limit = format_bytes(self.system.limit_bytes);
+        let needed = size::format(needed_bytes);
+        let limit = size::format(self.system.limit_bytes);
         format!("the node needs {needed}; the host or its control group has {limit}")
     }
 
@@ -97,7 +97,7 @@ impl MemoryFacts {
         let needed_pages = arena_bytes.div_ceil(HUGE_PAGE_BYTES);
         let reserve_command = format!("`echo {needed_pages} > {HUGE_PAGE_FOLDER}/nr_hugepages`");
         if self.huge_page_bytes > 0 {
-            let reserved = format_bytes(self.huge_page_bytes);
+            let reserved = size::format(self.huge_page_bytes);
             return Finding::warning(
                 "huge-pages",
                 format!(
@@ -128,7 +128,7 @@ impl MemoryFacts {
             let table_bytes = MemoryPlan::of(config).nic_table_bytes(addresses.len(), self.page_bytes as u64);
             message = format!(
                 "{message}, and the tables of its NICs need {} of the host",
-                format_bytes(table_bytes)
+                size::format(table_bytes)
             );
         }
         Finding::warning(

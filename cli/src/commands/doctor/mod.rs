@@ -72,9 +72,9 @@ pub(crate) async fn doctor(
         output::print_json(&json!({ "findings": findings, "errors": errors, "warnings": warnings }))?;
     } else {
         for finding in &findings {
-            output::print_line(finding);
+            output::print_verbatim(finding);
         }
-        output::print_line(format_args!("\nerrors: {errors}, warnings: {warnings}"));
+        output::print_verbatim(format_args!("\nerrors: {errors}, warnings: {warnings}"));
     }
 
     let has_failed = errors > 0 || (args.strict && warnings > 0);

@@ -8,11 +8,11 @@ use hearth_daemon::open_files::OPEN_FILES_MIN;
 use hearth_fabric::rdma_message_bytes_max;
 use hearth_server::config::{Config, FileSizeLimitTooLow};
 use hearth_store::DiskDriver;
+use hearth_text::size;
 use rustix::io::Errno;
 
 use super::finding::Finding;
 use super::read_text;
-use crate::output::format_bytes;
 
 /// Bit of `CAP_IPC_LOCK`, which lifts the limit of locked memory. *Source*: capabilities(7).
 const CAP_IPC_LOCK: u64 = 1 << 14;
@@ -105,11 +105,11 @@ impl ProcessFacts {
         let arena_bytes = config.host_capacity_bytes;
         let needed_bytes =
             arena_bytes.saturating_mul(registrations).saturating_add(rdma_message_bytes_max(arena_bytes));
-        let needed = format_bytes(needed_bytes);
+        let needed = size::format(needed_bytes);
         if self.locked_bytes >= needed_bytes {
             return Finding::ok("locked-memory", format!("the node may lock {needed}"));
         }
-        let limit = format_bytes(self.locked_bytes);
+        let limit = size::format(self.locked_bytes);
         Finding::warning(
             "locked-memory",
             format!(

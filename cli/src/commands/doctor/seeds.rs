@@ -33,9 +33,10 @@ enum SeedAnswer {
 impl SeedFacts {
     /// Asks all seeds of `node` concurrently, with the deadline and the certificates of `client`.
     pub(super) async fn gather(node: &Config, client: &ClientConfig, is_running: bool) -> Self {
-        let calls = node.join.iter().map(|seed| ask_seed(seed, node, client, is_running));
+        let seeds = node.seeds();
+        let calls = seeds.iter().map(|seed| ask_seed(seed, node, client, is_running));
         let answers = join_all(calls).await;
-        Self { answers: node.join.iter().cloned().zip(answers).collect() }
+        Self { answers: seeds.into_iter().zip(answers).collect() }
     }
 
     /// Returns the addresses of the seeds that have answered as members of a cluster.
@@ -49,7 +50,7 @@ impl SeedFacts {
         if self.answers.is_empty() {
             return None;
         }
-        if node.listen.ip().is_loopback() && node.join.iter().any(|seed| is_remote_address(seed)) {
+        if node.listen.ip().is_loopback() && node.seeds().iter().any(|seed| is_remote_address(seed)) {
             let message = format!("the node listens on {}, which the seeds cannot reach", node.listen);
             let fix = "set --listen and --data-listen to an address of this host";
             return Some(Finding::error("seeds", message, fix));

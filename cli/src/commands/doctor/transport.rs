@@ -118,8 +118,12 @@ impl GpuWorker {
         };
         let message = format!("the worker {} on {} loads through {paths}", self.pid, self.device);
         match self.problem {
-            None => Finding::ok("gpu", printable(&message)),
-            Some(problem) => Finding::warning("gpu", printable(&message), printable(&problem)),
+            None => Finding::ok("gpu", hearth_text::name::escape(&message)),
+            Some(problem) => Finding::warning(
+                "gpu",
+                hearth_text::name::escape(&message),
+                hearth_text::name::escape(&problem),
+            ),
         }
     }
 
@@ -130,12 +134,6 @@ impl GpuWorker {
             None => path.to_owned(),
         }
     }
-}
-
-/// Replaces the control characters in a text from a worker's file by spaces. Every engine on the host can write such a
-/// file, and must not be able to control the operator's terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
 }
 
 /// Whether an address belongs to this host. A socket can be bound only to such an address.

@@ -53,7 +53,7 @@ pub(crate) async fn engine_config(
     };
     eprintln!("hearth: {advice}");
     let lines: Vec<String> = command.added_words().map(|words| quote_for_shell(&words)).collect();
-    output::print_line(lines.join(" \\\n"));
+    output::print_verbatim(lines.join(" \\\n"));
     Ok(ExitStatus::Done)
 }
 

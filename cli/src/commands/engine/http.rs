@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use hearth_text::url::BaseUrl;
 use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-
-use crate::args::EngineUrl;
 
 /// Longest time to connect to an engine, so that a wrong address fails long before [`ANSWER_TIMEOUT`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +23,7 @@ const _: () =
 /// A connection to an engine. It uses no proxy from the environment, because a proxy would see the prompts.
 pub(crate) struct HttpEngine {
     client: reqwest::Client,
-    url: EngineUrl,
+    url: BaseUrl,
     api_key: Option<String>,
 }
 
@@ -50,7 +49,7 @@ pub(super) struct Completion {
 }
 
 impl HttpEngine {
-    pub(crate) fn new(url: &EngineUrl, api_key: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn new(url: &BaseUrl, api_key: Option<&str>) -> anyhow::Result<Self> {
         let client = reqwest::Client::builder()
             .no_proxy()
             .connect_timeout(CONNECT_TIMEOUT)
@@ -59,12 +58,12 @@ impl HttpEngine {
         Ok(Self { client, url: url.clone(), api_key: api_key.map(str::to_owned) })
     }
 
-    pub(super) fn url(&self) -> &EngineUrl {
+    pub(super) fn url(&self) -> &BaseUrl {
         &self.url
     }
 
     pub(super) fn is_on_this_host(&self) -> bool {
-        hearth_client::is_own_address(self.url.to_string().trim_start_matches("http://"))
+        hearth_client::is_own_address(&self.url.address())
     }
 
     /// Lets the engine tokenize a `request`, which is JSON with a `prompt` or with `messages`, and returns the tokens.

@@ -61,7 +61,7 @@ impl Launch {
             OutputFormat::Json => {
                 output::print_json(&json!({ "command": self.words, "variables": variables }))?;
             }
-            OutputFormat::Table => output::print_line(line + &quote_for_shell(&self.words)),
+            OutputFormat::Table => output::print_verbatim(line + &quote_for_shell(&self.words)),
         }
         Ok(ExitStatus::Done)
     }

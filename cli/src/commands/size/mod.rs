@@ -11,6 +11,7 @@ use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CONNECTIONS_MAX, DIRECTORY_NODES_DEFAULT, RECORD_FOOTER_BYTES, SECTOR_BYTES,
 };
 use hearth_server::MemoryPlan;
+use hearth_text::size::format as format_bytes;
 use serde::Serialize;
 
 pub(crate) use self::hit_rates::hit_rates;
@@ -18,7 +19,7 @@ use self::model::KvShape;
 use self::wear::WearEstimate;
 use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
-use crate::output::{self, format_bytes};
+use crate::output;
 
 /// The usual length of vLLM's segments (ADR 40).
 const SEGMENT_TOKENS: u32 = 256;
@@ -168,8 +169,8 @@ fn model_shape(model: &ModelArgs) -> Result<Option<KvShape>, BadRequest> {
 }
 
 fn read_model_config(path: &Path) -> Result<KvShape, String> {
-    let content = std::fs::read(path).map_err(|error| error.to_string())?;
-    let config = serde_json::from_slice(&content).map_err(|error| error.to_string())?;
+    let content = hearth_text::file::read(path).map_err(|error| error.to_string())?;
+    let config = serde_json::from_str(&content).map_err(|error| error.to_string())?;
     KvShape::from_config(&config)
 }
 
@@ -241,7 +242,7 @@ impl Sizing {
 
         let network_rate = format_rate(self.network_bytes_per_second);
         let network_gbit = self.network_bytes_per_second as f64 * 8e-9;
-        output::print_line("\nEach node");
+        output::print_verbatim("\nEach node");
         print_figure("memory", &format_bytes(self.memory_bytes));
         print_figure("  for blocks", &format_bytes(self.host_capacity_bytes));
         print_figure("disk", &format_bytes(self.disk_bytes));
@@ -257,13 +258,13 @@ impl Sizing {
         print_figure("disk", &format_bytes(self.directory_node_disk_bytes));
         print_figure("next limit", &self.next_limit);
 
-        output::print_line(format_args!("\nhearthd {}", self.hearthd_flags));
+        output::print_verbatim(format_args!("\nhearthd {}", self.hearthd_flags));
         if args.nodes > self.directory_nodes {
             output::print_line(format_args!("hearthd {}", self.storage_node_flags));
         }
         output::print_line(format_args!("hearth policy set --replicas {}", args.replicas));
         if let Some(warning) = self.wear.warning() {
-            output::print_line(format_args!("\n{warning}"));
+            output::print_verbatim(format_args!("\n{warning}"));
         }
     }
 }

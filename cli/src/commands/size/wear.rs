@@ -1,10 +1,10 @@
 //! The wear of the drives of a layout, and the write budget that would limit it.
 
 use hearth_server::findings::DRIVE_WRITES_PER_DAY_MAX;
+use hearth_text::size;
 use serde::Serialize;
 
 use super::whole_gib;
-use crate::output::format_bytes;
 
 const SECONDS_PER_DAY: f64 = 86_400.0;
 /// The proposed budget, in drive writes per day. A node may exceed its budget by a burst of an eighth of its capacity,
@@ -55,7 +55,7 @@ impl WearEstimate {
         let wear = self.drive_writes_per_day;
         let budget_gib = budget.bytes_per_day >> 30;
         let percent = 100.0 * budget.memory_only_share;
-        let capacity = format_bytes(budget.sufficient_capacity_bytes);
+        let capacity = size::format(budget.sufficient_capacity_bytes);
         Some(format!(
             "Warning: {wear:.1} drive writes per day wear out drives that endure 1 to {DRIVE_WRITES_PER_DAY_MAX}. Either\n\
              - add --write-budget {budget_gib}GiB: {percent:.0}% of the new blocks then stay in memory only, without replicas, or\n\

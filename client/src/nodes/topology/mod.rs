@@ -592,7 +592,8 @@ pub fn is_own_address(address: &str) -> bool {
     // Either name may have a domain, so only their first labels are compared.
     let own_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let own_label = own_name.trim().split('.').next();
-    let label = address.split([':', '.']).next();
+    let Some((host, _)) = hearth_text::address::split(address) else { return false };
+    let label = host.split('.').next();
     label == Some("localhost") || label == own_label
 }
 

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use hearth_text::address::HostPort;
+
 /// Maximum length of a publisher's address in bytes.
 const PUBLISHER_ADDRESS_BYTES_MAX: usize = 1_024;
 
@@ -27,12 +29,13 @@ const SCHEME: &str = "tcp://";
 
 impl PublisherAddress {
     pub(crate) fn parse(text: &str) -> Result<Self, AddressError> {
+        let text = text.trim();
         if text.len() > PUBLISHER_ADDRESS_BYTES_MAX {
             return Err(AddressError::TooLong);
         }
         let Some(host) = host_of(text) else { return Err(AddressError::Form(text.to_owned())) };
-        if ["*", "0.0.0.0", "[::]"].contains(&host) {
-            return Err(AddressError::Wildcard(text.to_owned(), host.to_owned()));
+        if ["*", "0.0.0.0", "[::]"].contains(&host.as_str()) {
+            return Err(AddressError::Wildcard(text.to_owned(), host));
         }
         Ok(Self(text.to_owned()))
     }
@@ -50,14 +53,13 @@ impl fmt::Display for PublisherAddress {
 }
 
 /// Returns the host of an address. `None` unless the address has the scheme, a host, and a port other than 0.
-fn host_of(address: &str) -> Option<&str> {
+fn host_of(address: &str) -> Option<String> {
     let authority = address.strip_prefix(SCHEME)?;
-    let (host, port) = authority.rsplit_once(':')?;
-    let port: u16 = port.parse().ok()?;
-    if host.is_empty() || port == 0 {
-        return None;
+    // ZeroMQ's name for all addresses is not a host name.
+    if authority.starts_with("*:") {
+        return Some("*".into());
     }
-    Some(host)
+    Some(authority.parse::<HostPort>().ok()?.host)
 }
 
 #[cfg(test)]

@@ -130,6 +130,8 @@ struct NamespaceEngines {
     by_model: BTreeMap<String, ModelEngines>,
     /// The tokens of all engines so far, by their first served name.
     totals: BTreeMap<String, PromptTokens>,
+    /// When the first report arrived.
+    counted_since_ms: Option<u64>,
 }
 
 /// The result of a report.
@@ -244,6 +246,7 @@ impl EngineTable {
         let mut tokens = previous.as_ref().map(|engine| engine.tokens).unwrap_or_default();
         let added = tokens_since(&tokens, &report.tokens.unwrap_or_default());
         tokens.add(&added);
+        table.counted_since_ms.get_or_insert(now_ms);
         table.add_to_total(&report.models[0], &added);
         let new_tokens = if previous.is_some() { added } else { PromptTokens::default() };
         // An engine is off while it reads its weights. What it has computed meanwhile must not become a finding later.
@@ -425,6 +428,11 @@ impl EngineTable {
     /// Returns the tokens of each model of a namespace.
     pub(crate) fn totals(&self, namespace: NamespaceId) -> BTreeMap<String, PromptTokens> {
         self.namespaces.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
+    }
+
+    /// Returns when the first report of a namespace arrived.
+    pub(crate) fn counted_since_ms(&self, namespace: NamespaceId) -> Option<u64> {
+        self.namespaces.get(&namespace)?.counted_since_ms
     }
 
     /// Takes the engines that have fallen silent out of placements, and removes those that have not reported for

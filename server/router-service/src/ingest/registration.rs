@@ -74,7 +74,7 @@ impl EventSource {
 pub(crate) fn sender_host(sender: IpAddr, node_address: &str) -> String {
     match sender.to_canonical() {
         // The router may run on another host, for which this address would mean itself.
-        address if address.is_loopback() => node_address.rsplit_once(':').unwrap_or_default().0.to_owned(),
+        address if address.is_loopback() => hearth_text::address::split(node_address).unwrap_or_default().0,
         address => format_host(address),
     }
 }

@@ -217,9 +217,12 @@ impl EngineReports {
         }
 
         let totals = self.table.lock().totals(namespace);
+        let counted_since_ms = self.table.lock().counted_since_ms(namespace);
         for (name, tokens) in totals {
             first_names.insert(name.clone());
-            models.entry(name).or_default().tokens = Some(tokens);
+            let model = models.entry(name).or_default();
+            model.tokens = Some(tokens);
+            model.counted_for_ms = counted_since_ms.map(|since_ms| now_ms.saturating_sub(since_ms));
         }
         for engine in self.engines_of(cluster, namespace, namespace_name) {
             let model = models.entry(engine.model.clone()).or_default();

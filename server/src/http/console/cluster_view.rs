@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::Cluster;
-use hearth_pool::policy::PoolSummary;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
+use hearth_proto::router::ServedModel;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 use super::status_relay::{REPORTED_NAMESPACES_MAX, ReportedStatuses};
 use crate::grpc::DirectoryService;
 use crate::pool::drain::ProgressTracker;
-use crate::{NamespaceTotals, findings};
+use crate::status::{ClusterStatus, NodeStatus, capacity_tier};
 
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
 /// for it.
@@ -87,71 +87,66 @@ impl ClusterView {
         })
     }
 
-    /// Collects the statuses of the nodes and the progress of drains and repairs for [`Self::report`], and relays this
+    /// Collects the statuses of the nodes and the progress of drains and repairs for [`Self::refresh`], and relays this
     /// node's own status, until the future is dropped.
     pub(crate) async fn run(&self) {
         tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&self.own_status));
     }
 
-    /// Returns the nodes, groups and progress of the cluster as JSON for the console. Asks the background tasks for new
-    /// statuses and a new scan, and waits up to [`REPORT_WAIT`] for the statuses. Whatever has not arrived by then is
-    /// taken from the previous round.
-    pub(super) async fn report(&self) -> Value {
+    /// Asks the background tasks for new statuses and a new scan, and waits up to [`REPORT_WAIT`] for the statuses.
+    pub(super) async fn refresh(&self) {
         // Subscribes before the request, so that a round that ends at once is not missed.
         let answered = self.has_answers.notified();
         self.wants_answers.notify_one();
         self.wants_progress.notify_one();
         timeout(REPORT_WAIT, answered).await.ok();
-
-        let pool = self.pool_summary();
-        let nodes: Value = self.members().iter().map(|node| self.describe_node(node)).collect();
-        let groups: Value = self.cluster.groups().iter().map(|group| self.describe_group(group)).collect();
-        json!({
-            "id": self.cluster.cluster_id().to_string(),
-            "name": self.cluster.label().name,
-            "node_id": self.cluster.node_id().0,
-            "node_name": self.cluster.name(),
-            "nodes": nodes,
-            "groups": groups,
-            "pool": pool,
-            "namespaces": self.describe_namespaces(),
-            "hit_rates": self.own_status.pool.hit_rates.curve().as_ref().map(describe_hit_rates),
-            "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
-            "progress": self.progress.lock().clone(),
-        })
     }
 
-    /// Returns the findings in the latest answers of the nodes.
-    pub(super) fn findings(&self) -> Vec<v1::Finding> {
-        let members = self.members();
-        let answers = self.answers.lock();
-        let mut answered = Vec::new();
-        for node in &members {
-            if let Some(answer) = answers.get(&node.node_id) {
-                answered.push((node, answer.as_ref().map_err(String::clone)));
+    /// Returns the status of the cluster from the latest responses of the nodes and the router's `models`.
+    pub(super) fn status(&self, models: Result<Vec<ServedModel>, String>) -> ClusterStatus {
+        let mut nodes = Vec::new();
+        for node in self.cluster.nodes() {
+            let mut response = self.answers.lock().get(&node.node_id).cloned().filter(|_| node.is_expected());
+            if response.is_none() && node.is_expected() && node.state() == NodeState::Down {
+                response = Some(Err("it sends no heartbeats".into()));
             }
+            nodes.push(NodeStatus { node, response });
         }
-        findings::summarize(&answered)
+        ClusterStatus::new(nodes, models, Ok(self.cluster.namespaces()))
     }
 
-    /// Adds up the pool's figures in the latest answers of the nodes.
-    fn pool_summary(&self) -> PoolSummary {
-        let answers = self.answers.lock();
-        let statuses = answers.values().flatten();
-        PoolSummary::of(statuses.filter_map(|status| status.pool.as_ref()))
-    }
+    /// Returns `status` as JSON for the page, with what only the page shows.
+    pub(super) fn report(&self, status: &ClusterStatus) -> Value {
+        let mut report = status.to_json();
+        // The page does not show the groups, which would be a third of the bytes.
+        for node in report["nodes"].as_array_mut().into_iter().flatten() {
+            node["groups"].take();
+        }
 
-    /// Returns the usage of the largest namespaces in the latest answers of the nodes, as JSON for the page.
-    fn describe_namespaces(&self) -> Value {
-        let namespaces = self.cluster.namespaces();
-        let mut totals = NamespaceTotals::of(&namespaces, self.answers.lock().values().flatten());
-        totals.retain(NamespaceTotals::is_used);
-        let used_count = totals.len();
-        totals.truncate(SHOWN_NAMESPACES_MAX);
+        let used_count =
+            status.namespaces.value().into_iter().flatten().filter(|totals| totals.is_used()).count();
+        if let Some(namespaces) = report["namespaces"].as_array_mut() {
+            namespaces.truncate(SHOWN_NAMESPACES_MAX);
+        }
         // A storage node reports only its largest namespaces.
         let is_partial =
             used_count >= REPORTED_NAMESPACES_MAX && self.members().iter().any(|node| !node.directory);
-        json!({ "largest": totals, "count": used_count, "is_partial": is_partial })
+
+        report["console"] = json!({
+            "cluster_name": self.cluster.label().name,
+            "node_id": self.cluster.node_id().0,
+            "node_name": self.cluster.name(),
+            "leader_id": self.cluster.groups().first().map(|control| control.leader),
+            "has_tls": self.cluster.tls().is_some(),
+            "member_count": status.member_count(),
+            "used_namespaces": used_count,
+            "are_namespaces_partial": is_partial,
+            "hit_rates": self.own_status.pool.hit_rates.curve().as_ref().map(describe_hit_rates),
+            "capacity_tier": capacity_tier(status.nodes.iter().map(|each| &each.node)),
+            "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
+            "progress": self.progress.lock().clone(),
+        });
+        report
     }
 
     /// Returns the nodes that should be running, ordered by id.
@@ -161,47 +156,7 @@ impl ClusterView {
         nodes
     }
 
-    /// Returns the id, the leader and the number of blocks of a group, as JSON for the page.
-    fn describe_group(&self, group: &v1::GroupStatus) -> Value {
-        // A storage node has no copy of the directory, so it relies on the directory nodes.
-        let blocks =
-            if self.cluster.holds_directory() { group.blocks } else { self.reported_block_count(group) };
-        json!({ "id": group.group_id, "leader": group.leader, "blocks": blocks })
-    }
-
-    /// Returns the number of blocks in a directory group, from the latest statuses of the nodes. Each directory node
-    /// reports the number in its own copy, and the largest one is used.
-    fn reported_block_count(&self, group: &v1::GroupStatus) -> u64 {
-        let answers = self.answers.lock();
-        let statuses = answers.values().flatten();
-        let reported_groups = statuses.flat_map(|status| &status.groups);
-        let copies = reported_groups.filter(|reported| reported.group_id == group.group_id);
-        copies.map(|copy| copy.blocks).max().unwrap_or(0)
-    }
-
-    /// Returns a node as JSON for the page, with its latest status or the reason why it has not answered. Both are null
-    /// if no answer of the node is known.
-    fn describe_node(&self, node: &v1::Node) -> Value {
-        let answers = self.answers.lock();
-        let (status, error) = match answers.get(&node.node_id) {
-            Some(Ok(status)) => (Some(describe_status(status)), None),
-            Some(Err(error)) => (None, Some(error)),
-            None => (None, None),
-        };
-        json!({
-            "id": node.node_id,
-            "name": node.name,
-            "zone": node.zone,
-            "address": node.control_address,
-            "state": node.state().as_str_name().trim_start_matches("NODE_STATE_").to_lowercase(),
-            "is_voter": node.voter,
-            "is_directory": node.directory,
-            "status": status,
-            "error": error,
-        })
-    }
-
-    /// Collects the status of all nodes that are not down, whenever [`Self::report`] has requested it. This node and the
+    /// Collects the status of all nodes that are not down, whenever [`Self::refresh`] has requested it. This node and the
     /// directory nodes are asked directly, and the statuses of storage nodes come from the control leader. After
     /// [`IDLE_TIMEOUT`] without a request, the connections and answers are dropped. Never returns.
     async fn follow_nodes(&self) {
@@ -324,28 +279,6 @@ impl ClusterView {
         self.cluster.replication_policy().replicas_max() > 1
             || self.members().iter().any(|node| node.state() == NodeState::Draining)
     }
-}
-
-fn describe_status(status: &v1::ReadStatusResponse) -> Value {
-    let store = status.store.unwrap_or_default();
-    json!({
-        "version": status.version,
-        "uptime_ms": status.uptime_ms,
-        "host": {
-            "capacity_bytes": store.host_capacity_bytes,
-            "used_bytes": store.host_used_bytes,
-            "blocks": store.host_blocks,
-            "gets": store.gets_host,
-        },
-        "nvme": {
-            "capacity_bytes": store.nvme_capacity_bytes,
-            "used_bytes": store.nvme_used_bytes,
-            "blocks": store.nvme_blocks,
-            "gets": store.gets_nvme,
-        },
-        "puts": store.puts,
-        "drive_writes_per_day": store.drive_writes_per_day,
-    })
 }
 
 fn describe_hit_rates(curve: &v1::HitRateCurve) -> Value {

@@ -66,7 +66,7 @@ impl CounterHistory {
 }
 
 /// The samples as the page reads them.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(super) struct HistoryReport {
     ages_ms: Vec<u64>,
     /// The value of each counter in each sample.

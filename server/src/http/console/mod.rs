@@ -1,7 +1,7 @@
 //! Web console: a read-only page at `/`, and the JSON that it shows.
 //!
-//! The node collects numbers and findings. The page (`assets/`) computes rates from the numbers. The JSON is no
-//! stable interface: it changes together with the page.
+//! The numbers of the cluster come from [`crate::status`]. The page (`assets/`) formats them, and computes rates from their
+//! changes. The JSON is no stable interface: it changes together with the page.
 
 mod cluster_view;
 mod history;
@@ -21,7 +21,7 @@ use axum::{Json, Router};
 use hearth_daemon::http::refuse_web_pages;
 use hearth_proto::router::MissReason;
 use hearth_router_service::EXPLAIN_TIMEOUT;
-use hearth_service_common::run_blocking;
+use hearth_service_common::{restart_after_panics, run_blocking};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -30,8 +30,7 @@ pub(crate) use self::cluster_view::ClusterView;
 use self::history::{CounterHistory, SAMPLE_INTERVAL};
 use self::router_status::RouterStatus;
 use super::{HttpState, offload};
-use crate::findings::{self, NOT_READY, ROUTER_SILENT};
-use crate::restart::restart_after_panics;
+use crate::findings::{self, NOT_READY};
 
 /// Time for which all viewers receive the same status, so that the cost does not grow with their number.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
@@ -107,10 +106,13 @@ pub(super) fn routes(state: HttpState) -> Router {
         .route("/", file("text/html; charset=utf-8", include_str!("assets/index.html")))
         .route("/console/style.css", file("text/css; charset=utf-8", include_str!("assets/style.css")))
         .route("/console/chart.js", script(include_str!("assets/chart.js")))
+        .route("/console/cluster.js", script(include_str!("assets/cluster.js")))
+        .route("/console/engines.js", script(include_str!("assets/engines.js")))
         .route("/console/elements.js", script(include_str!("assets/elements.js")))
         .route("/console/main.js", script(include_str!("assets/main.js")))
         .route("/console/numbers.js", script(include_str!("assets/numbers.js")))
         .route("/console/problems.js", script(include_str!("assets/problems.js")))
+        .route("/console/routing.js", script(include_str!("assets/routing.js")))
         .route("/console/sections.js", script(include_str!("assets/sections.js")))
         .route_layer(map_response(restrict_browser))
         .with_state(state)
@@ -167,49 +169,39 @@ async fn recent_status(state: &HttpState) -> Bytes {
 
 /// Collects everything that the page shows, as JSON.
 async fn build_status(state: &HttpState) -> Bytes {
-    let cluster = match state.console.inner.cluster.get() {
-        Some(view) => Some(view.report().await),
-        None => None,
+    let view = state.console.inner.cluster.get();
+    // The router may take seconds to fail, so the nodes are asked after it.
+    let (usage, models, router_history) = match RouterStatus::fetch(state).await {
+        Ok(router) => (Some(router.usage), Ok(router.models), Some(router.history)),
+        Err(error) => (None, Err(error), None),
     };
-    // If the router does not answer, the page shows what this node knows, and a finding with the error.
-    let (router, router_error) = match RouterStatus::fetch(state).await {
-        Ok(router) => (router, None),
-        Err(error) => (RouterStatus::of(state).await, Some(error)),
-    };
+    let mut findings = Vec::new();
+    let mut cluster = None;
+    if let Some(view) = view {
+        view.refresh().await;
+        let status = view.status(models);
+        cluster = Some(view.report(&status));
+        findings = status.findings;
+    }
+    // A node has no status before it has a cluster, and is not among the members before it has their list.
+    if let Some(reason) = state.health.not_ready_reason()
+        && !findings.iter().any(|finding| finding.is_error)
+    {
+        findings.insert(0, NOT_READY.with(&reason));
+    }
+
     let metrics = metrics_text(state).await;
     let mut history = state.console.inner.history.lock().report(Instant::now(), &metrics);
-    history.take_router_counters(router.history);
+    history.take_router_counters(router_history.unwrap_or_default());
 
     let status = json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "not_ready": state.health.not_ready_reason(),
         "cluster": cluster,
-        "router": router.usage,
-        "findings": describe_findings(state, router_error.as_deref()),
-        "models": router.models,
+        "router": usage,
+        "findings": findings.iter().map(findings::to_json).collect::<Value>(),
         "history": history,
     });
     status.to_string().into()
-}
-
-/// Returns the findings of all nodes as JSON, errors first. Adds a finding if this node is not ready and no error shows
-/// that, or if it is ready and the router has failed to answer with `router_error`.
-fn describe_findings(state: &HttpState, router_error: Option<&str>) -> Vec<Value> {
-    let mut findings = match state.console.inner.cluster.get() {
-        Some(view) => view.findings(),
-        None => Vec::new(),
-    };
-    if let Some(reason) = state.health.not_ready_reason() {
-        // The findings may lack this node's own problem: a node has no status before it has a cluster, and is not among
-        // the members before it has their list.
-        let has_error = findings.iter().any(|finding| finding.is_error);
-        if !has_error {
-            findings.insert(0, NOT_READY.with(&reason));
-        }
-    } else if let Some(error) = router_error {
-        findings.push(ROUTER_SILENT.with(error));
-    }
-    findings.iter().map(findings::to_json).collect()
 }
 
 /// Explains the latest miss with the requested reason.

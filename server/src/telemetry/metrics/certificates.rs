@@ -28,7 +28,7 @@ pub(crate) fn export(tls: &Tls) {
     for (role, expires_at) in earliest.into_iter().take(CALLER_SERIES_MAX) {
         let mut labels = vec![("role", role.name().to_owned())];
         if let Some(namespace) = role.namespace() {
-            labels.push(("namespace", namespace.to_owned()));
+            labels.push(("namespace", hearth_text::name::metric_label(namespace)));
         }
         gauge!(METRIC, &labels).set(unix_seconds(expires_at));
     }

@@ -6,10 +6,11 @@ mod models;
 
 use std::collections::BTreeMap;
 
+use hearth_text::url::BaseUrl;
 use serde_json::{Map, json};
 
 use super::launch::{Launch, VariableValue};
-use crate::args::{API_KEY_VARIABLE, Agent, ConnectArgs, GatewayUrl, OutputFormat};
+use crate::args::{API_KEY_VARIABLE, Agent, ConnectArgs, OutputFormat};
 use crate::exit::{BadRequest, ExitStatus};
 
 /// The output limit is this fraction of the context window. Agents subtract their limit from the window, and Claude Code's
@@ -36,7 +37,7 @@ const CLAUDE_PROVIDER_VARIABLES: [&str; 8] = [
 
 /// What an agent must know about the gateway and its model.
 struct AgentSettings {
-    gateway: GatewayUrl,
+    gateway: BaseUrl,
     has_key: bool,
     model: String,
     window_tokens: usize,
@@ -47,6 +48,10 @@ struct AgentSettings {
 pub(crate) async fn connect_agent(format: OutputFormat, args: ConnectArgs) -> anyhow::Result<ExitStatus> {
     let key = std::env::var(API_KEY_VARIABLE).ok().filter(|key| !key.is_empty());
     let model = models::choose(&args.gateway, key.as_deref(), args.model.as_deref()).await?;
+    // A printed command has no escapes, so the name could control the terminal.
+    if model.id.contains(hearth_text::name::is_unprintable) {
+        return Err(BadRequest(format!("the model {:?} has control characters in its name", model.id)).into());
+    }
     let Some(window_tokens) = args.context_tokens.or(model.max_model_len) else {
         let problem =
             format!("the gateway reports no context window for {:?}; add --context-tokens", model.id);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use hearth_text::url::BaseUrl;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{Request, Response, StatusCode};
@@ -14,7 +15,7 @@ use hyper_util::rt::TokioExecutor;
 use rustls::{ClientConfig, RootCertStore};
 
 use super::super::http::{ListedModel, ModelList};
-use crate::args::{API_KEY_VARIABLE, GatewayUrl};
+use crate::args::API_KEY_VARIABLE;
 use crate::exit::BadRequest;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,7 +27,7 @@ const LIST_BYTES_MAX: usize = 16 << 20;
 /// # Errors
 /// The gateway does not respond, refuses the key, or does not list such a model. The message has the fix.
 pub(super) async fn choose(
-    gateway: &GatewayUrl,
+    gateway: &BaseUrl,
     key: Option<&str>,
     chosen: Option<&str>,
 ) -> anyhow::Result<ListedModel> {
@@ -46,7 +47,7 @@ pub(super) async fn choose(
     Err(BadRequest(problem).into())
 }
 
-async fn list(gateway: &GatewayUrl, key: Option<&str>) -> anyhow::Result<Vec<ListedModel>> {
+async fn list(gateway: &BaseUrl, key: Option<&str>) -> anyhow::Result<Vec<ListedModel>> {
     let url = format!("{gateway}/v1/models");
     let mut request = Request::get(&url).body(Empty::new())?;
     if let Some(key) = key {

@@ -79,7 +79,7 @@ impl CommandLine {
 
         let Some((path, section)) = command.config_file() else { return Ok(command) };
         // The engine reports a file that cannot be read.
-        let Ok(text) = std::fs::read_to_string(&path) else { return Ok(command) };
+        let Ok(text) = hearth_text::file::read(path.as_ref()) else { return Ok(command) };
         command.file_flags = parse_flags(&text, section.as_deref()).map_err(|problem| {
             BadRequest(format!(
                 "cannot read the engine's flags in {path}: {problem}; correct the file, or move them to the command line"
@@ -306,14 +306,5 @@ fn expand_size(found: &Captures<'_>) -> String {
 
 /// Joins words to a text from which a POSIX shell reads the same words.
 pub(crate) fn quote_for_shell(words: &[String]) -> String {
-    let mut quoted_words = Vec::new();
-    for word in words {
-        let is_plain = word.chars().all(|each| each.is_ascii_alphanumeric() || "-_./:,=@+".contains(each));
-        if is_plain && !word.is_empty() {
-            quoted_words.push(word.clone());
-        } else {
-            quoted_words.push(format!("'{}'", word.replace('\'', r"'\''")));
-        }
-    }
-    quoted_words.join(" ")
+    shlex::try_join(words.iter().map(String::as_str)).expect("the arguments of a process have no null byte")
 }

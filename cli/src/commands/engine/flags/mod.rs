@@ -109,7 +109,7 @@ impl Adapter {
             ("load_timeout_ms", json!(settings.load_timeout_ms), ALL),
             ("save_timeout_ms", json!(settings.save_timeout_ms), ALL),
             ("run", json!(settings.run), ALL),
-            ("harmless", json!(settings.harmless), ALL),
+            ("harmless", json!(settings.harmless.as_deref().map(<[_]>::concat::<String>)), ALL),
             ("instance", json!(settings.instance), ALL),
             ("segment_tokens", json!(settings.segment_tokens), ON_DEVICES),
             ("staging_bytes", json!(settings.staging_bytes), ON_DEVICES),

@@ -12,7 +12,7 @@ export function element(selector, attributes, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (isPresent(value)) setAttribute(node, name, value);
   }
-  node.append(...children.flat(2).filter(isPresent));
+  node.append(...children.flat(3).filter(isPresent));
   return node;
 }
 
@@ -39,11 +39,28 @@ export function card({ id, title, scope, note, isWide }, ...content) {
   );
 }
 
+/** A large figure with its title and its unit, and below it possibly a bar, and a detail. */
+export function tile({ id, title, figure, unit = "", bar = null, detail }) {
+  return element(
+    "div",
+    { id },
+    element("dt", {}, title),
+    element("dd.figure", {}, figure, " ", small(unit)),
+    element("dd", {}, bar, small(detail)),
+  );
+}
+
+/** The content of a section whose numbers are unknown. */
+export function unknown(cause) {
+  return element("p.empty", {}, element("strong", {}, "Unknown: "), cause);
+}
+
 /**
  * A table, or the text `empty` if it has no rows. Each column has a `title`, a function `cell` that returns its content
- * for a row, and possibly `classes`, such as ".number.optional".
+ * for a row, and possibly `classes`, such as ".number.optional". On a narrow screen, each row of a table that `isWide`
+ * becomes a block of labelled cells.
  */
-export function table({ label, rows, columns, empty }) {
+export function table({ label, rows, columns, empty, isWide }) {
   if (rows.length === 0) return element("p.empty", {}, empty);
 
   const titles = columns.map(({ title, classes = "" }) => element(`th${classes}`, { scope: "col" }, title));
@@ -53,7 +70,7 @@ export function table({ label, rows, columns, empty }) {
   return element(
     "div.scroll",
     { tabindex: 0, role: "group", "aria-label": label },
-    element("table", { "aria-label": label }, head, body),
+    element(isWide ? "table.stacked" : "table", { "aria-label": label }, head, body),
   );
 }
 
@@ -61,7 +78,9 @@ export function table({ label, rows, columns, empty }) {
 function tableRow(row, columns) {
   const [firstColumn, ...otherColumns] = columns;
   const header = element("th", { scope: "row" }, firstColumn.cell(row));
-  const cells = otherColumns.map(({ classes = "", cell }) => element(`td${classes}`, {}, cell(row)));
+  const cells = otherColumns.map(({ title, classes = "", cell }) =>
+    element(`td${classes}`, { "data-title": title }, cell(row)),
+  );
   return element("tr", {}, header, cells);
 }
 
@@ -96,9 +115,9 @@ export function prose(text = "") {
   return text.split("`").map((part, index) => (index % 2 === 1 ? element("code", {}, part) : part));
 }
 
-/** A name of any length, in one line. */
+/** A name of any length, which wraps. */
 export function name(text) {
-  return element("span.name", { title: text }, text);
+  return element("span.name", {}, text);
 }
 
 function isPresent(value) {

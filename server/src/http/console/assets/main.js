@@ -4,7 +4,8 @@ import { followCursors } from "./chart.js";
 import { command, element, paragraph, prose, update } from "./elements.js";
 import { History, clock, duration, plural } from "./numbers.js";
 import { connectionProblem, findingProblem } from "./problems.js";
-import { explanation, reasonTitle, sections, storedBlocks } from "./sections.js";
+import { explanation, reasonTitle } from "./routing.js";
+import { sections } from "./sections.js";
 
 /**
  * Pause between two requests for the status. It has to stay below `IDLE_TIMEOUT` of `../cluster_view.rs`, after which
@@ -64,8 +65,8 @@ async function refresh() {
 /** Adds the answer of each node to its earlier ones. A node without an answer loses its earlier ones. */
 function recordAnswers(nodes) {
   const updated = new Map();
-  for (const { id, status } of nodes) {
-    if (!status) continue;
+  for (const status of nodes.filter(({ store }) => store)) {
+    const id = status.node.node_id;
     const earlier = answersByNode.get(id) ?? [];
     // After a restart, the counters of a node begin at zero.
     const hasRestarted = earlier.length > 0 && status.uptime_ms < earlier.at(-1).uptime_ms;
@@ -85,10 +86,10 @@ function nodeRates() {
     // A rate needs two different answers.
     if (elapsedMs === 0) continue;
 
-    const hostReads = (1000 * (newest.host.gets - oldest.host.gets)) / elapsedMs;
-    const nvmeReads = (1000 * (newest.nvme.gets - oldest.nvme.gets)) / elapsedMs;
-    const writes = (1000 * (newest.puts - oldest.puts)) / elapsedMs;
-    rates.set(id, { hostReads, reads: hostReads + nvmeReads, writes });
+    const hostReads = (1000 * (newest.store.gets_host - oldest.store.gets_host)) / elapsedMs;
+    const reads = (1000 * (newest.hits - oldest.hits)) / elapsedMs;
+    const writes = (1000 * (newest.store.puts - oldest.store.puts)) / elapsedMs;
+    rates.set(id, { hostReads, reads, writes });
   }
   return rates;
 }
@@ -103,7 +104,7 @@ function render() {
   const { cluster, version } = status;
   update(
     byId("identity"),
-    cluster && ["Node ", element("strong", {}, cluster.node_name), ` · cluster ${cluster.name} · `],
+    cluster && ["Node ", element("strong", {}, cluster.console.node_name), ` · cluster ${cluster.console.cluster_name} · `],
     `version ${version}`,
   );
   update(byId("updated"), `${updateLabel()} ${clock(atMs)}`);
@@ -123,7 +124,7 @@ function updateLabel() {
 function renderHealth(problems) {
   const hasProblems = problems.length > 0;
   const verdict = verdictText(problems);
-  const nodeName = latest?.status.cluster?.node_name;
+  const nodeName = latest?.status.cluster?.console.node_name;
 
   const titleParts = [];
   if (hasProblems) titleParts.push(verdict);
@@ -154,9 +155,10 @@ function summaryText() {
 
   const { cluster } = latest.status;
   if (!cluster) return null;
-  const nodes = plural(cluster.nodes.length, "node");
-  const blocks = plural(storedBlocks(cluster), "block");
-  return `${nodes} · ${blocks} · policy: ${plural(cluster.replicas, "replica")}`;
+  const nodes = plural(cluster.console.member_count, "node");
+  let blocks = cluster.blocks === null ? "number of blocks unknown" : plural(cluster.blocks, "block");
+  if (cluster.caveats.blocks) blocks += ` (${cluster.caveats.blocks})`;
+  return `${nodes} · ${blocks} · policy: ${plural(cluster.console.replicas, "replica")}`;
 }
 
 function problemTone(problem) {

@@ -1,4 +1,5 @@
-// Formats of numbers, and rates from the history of counters. An unknown value is NaN, and is shown as a dash.
+// Formats of numbers, and rates from the history of counters. An unknown value is shown as a dash. Values are rounded as
+// in `hearth status`.
 
 const UNKNOWN = "–";
 const BYTE_UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -10,8 +11,12 @@ const TIME_UNITS = [
 ];
 
 const COUNT_FORMAT = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const DECIMAL_FORMAT = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
-const PERCENT_FORMAT = new Intl.NumberFormat("en", { style: "percent", minimumFractionDigits: 1 });
+const DECIMAL_FORMAT = new Intl.NumberFormat("en", {
+  minimumFractionDigits: 1,
+  maximumFractionDigits: 1,
+  roundingMode: "halfEven",
+  useGrouping: false,
+});
 
 function formatNumber(format, value) {
   return Number.isFinite(value) ? format.format(value) : UNKNOWN;
@@ -26,7 +31,7 @@ export function decimal(value) {
 }
 
 export function percent(share) {
-  return formatNumber(PERCENT_FORMAT, share);
+  return Number.isFinite(share) ? `${decimal(Math.round(1000 * share) / 10)}%` : UNKNOWN;
 }
 
 /** Formats a count with its noun, such as "1 node" or "2 nodes". */
@@ -48,23 +53,22 @@ export function clock(timeMs) {
 /** Formats a number of bytes with a binary unit. `suffix` follows the unit, such as "/s". */
 export function bytes(value, suffix = "") {
   if (!Number.isFinite(value)) return UNKNOWN;
+  if (value < 1024) return `${Math.round(value)} B${suffix}`;
 
-  const powerOf1024 = Math.floor(Math.log2(Math.max(value, 1)) / 10);
-  const unitIndex = Math.min(powerOf1024, BYTE_UNITS.length - 1);
-  const scaled = value / 1024 ** unitIndex;
-  const decimals = unitIndex > 0 && scaled < 100 ? 1 : 0;
-  // The conversion back to a number drops a decimal of zero.
-  const rounded = Number(scaled.toFixed(decimals));
-  return `${rounded} ${BYTE_UNITS[unitIndex]}${suffix}`;
+  let unitIndex = 1;
+  // A larger value would be rounded to 1024.0.
+  while (value / 1024 ** unitIndex >= 1023.95 && unitIndex < BYTE_UNITS.length - 1) unitIndex += 1;
+  return `${decimal(value / 1024 ** unitIndex)} ${BYTE_UNITS[unitIndex]}${suffix}`;
 }
 
 /** Formats a duration in the largest unit of which it has at least two. A negative duration is shown as zero. */
 export function duration(seconds) {
   if (!Number.isFinite(seconds)) return UNKNOWN;
   for (const unit of TIME_UNITS) {
-    if (seconds >= 2 * unit.seconds) return `${Math.floor(seconds / unit.seconds)} ${unit.name}`;
+    if (seconds >= 2 * unit.seconds) return `${Math.round(seconds / unit.seconds)} ${unit.name}`;
   }
-  return `${Math.floor(Math.max(seconds, 0))} s`;
+  if (seconds < 10) return `${decimal(Math.round(10 * Math.max(seconds, 0)) / 10)} s`;
+  return `${Math.round(seconds)} s`;
 }
 
 /** The samples of a node's counters, oldest first. The last one is the present. */

@@ -201,6 +201,9 @@ fn open_decompressed(file: &Path) -> io::Result<Box<dyn BufRead>> {
     let mut raw = BufReader::with_capacity(READ_BUFFER_BYTES, File::open(file)?);
     let is_compressed = raw.fill_buf()?.starts_with(&XZ_MAGIC);
     if !is_compressed {
+        let start = raw.fill_buf()?;
+        let mark_bytes = start.len() - hearth_text::file::without_mark(start).len();
+        raw.consume(mark_bytes);
         return Ok(Box::new(raw));
     }
     let decoder = XzDecoder::new_multi_decoder(raw);

@@ -14,7 +14,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Runs the future that `start` returns until it ends. After a panic, logs `name` and starts the work again.
 ///
 /// A panic may leave the data of the work half updated, so no block and no replicated state may depend on that data.
-pub(crate) async fn restart_after_panics<F: Future<Output = ()>>(name: &'static str, start: impl Fn() -> F) {
+pub async fn restart_after_panics<F: Future<Output = ()>>(name: &'static str, start: impl Fn() -> F) {
     while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
         tracing::error!(
             task = name,

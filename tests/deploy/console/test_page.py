@@ -1,139 +1,23 @@
-"""The web console in Chromium, on real nodes. `SCREENSHOTS=FOLDER` keeps pictures of the states that are tested."""
+"""The web console in Chromium, on real nodes."""
 
-import json
-import math
-import os
 import re
 import shutil
-import ssl
 import subprocess
-import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
-import msgpack
 import pytest
-import zmq
-from axe_playwright_python.sync_playwright import Axe
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from console_checks import cells, check_accessibility
+from console_nodes import ConsoleNode, Engine, http_status, prompt, start_cluster
+from playwright.sync_api import Page, expect
 
-from hearth.client import AdapterClient
-from hearth_testkit import Node, free_port, until
+from hearth_testkit import free_port, until
 
-BLOCK_TOKENS = 16
 HOSTILE = '<img src=x onerror="document.title=1">'
 PAGE_BYTES_MAX = 300_000
-TIMEOUT_MS = 60_000
-
-expect.set_options(timeout=TIMEOUT_MS)
-
-
-class ConsoleNode(Node):
-    """A node with a name and further flags, which starts without waiting until it is ready."""
-
-    def __init__(self, hearthd: Path, folder: Path, join: str | None = None, *flags: str) -> None:
-        super().__init__(hearthd, folder, join=join)
-        self.url = f"http://{self.http}/"
-        self.flags += ["--name", folder.name, *flags]
-        self.begin()
-
-    def run(self, *arguments: str, stdin: bytes = b"") -> dict:
-        """Runs a command of `hearth`."""
-        command = [
-            self.program.with_name("hearth"),
-            *arguments,
-            "--addr",
-            self.addr,
-            "--deadline-ms",
-            str(TIMEOUT_MS),
-            "-o",
-            "json",
-        ]
-        return json.loads(subprocess.run(command, input=stdin, stdout=subprocess.PIPE, check=True).stdout)
-
-    def put(self, blocks: int) -> list[str]:
-        """Stores new blocks of 64 KiB, and returns their hashes."""
-        stored = self.run("put", "-", "--block-bytes", "64KiB", stdin=os.urandom(blocks << 16))
-        return [block["hash"] for block in stored["blocks"]]
-
-    def post(self, path: str, body: dict) -> dict:
-        request = urllib.request.Request(self.url + path, json.dumps(body).encode(), {"content-type": "application/json"})
-        with urllib.request.urlopen(request) as answer:
-            return json.load(answer)
-
-    def metric(self, name: str, label: str = "") -> int:
-        """Returns the sum of the series of a metric that have a label."""
-        with urllib.request.urlopen(self.url + "metrics") as answer:
-            lines = answer.read().decode().splitlines()
-        return sum(int(line.split()[-1]) for line in lines if re.match(name + "[{ ]", line) and label in line)
-
-
-class Engine:
-    """A publisher of KV events in the format of vLLM."""
-
-    def __init__(self, node: ConsoleNode, name: str, model: str) -> None:
-        self._node, self._model, self._batches = node, model, 0
-        self.socket = zmq.Context.instance().socket(zmq.XPUB)
-        self.socket.setsockopt(zmq.LINGER, 0)
-        endpoint = f"tcp://127.0.0.1:{free_port()}"
-        self.socket.bind(endpoint)
-        node.post("register", {"instance_id": name, "model_name": model, "block_size": BLOCK_TOKENS, "endpoint": endpoint})
-
-    def store(self, tokens: list[int]) -> None:
-        self._publish(["BlockStored", block_hashes(tokens), None, tokens, BLOCK_TOKENS, None, "GPU"], tokens, is_cached=True)
-
-    def evict(self, tokens: list[int]) -> None:
-        self._publish(["BlockRemoved", block_hashes(tokens), "GPU"], tokens, is_cached=False)
-
-    def place(self, tokens: list[int], session: str = "") -> dict:
-        return self._node.post("v1/place", {"chain": self._chain(tokens), "session": session})
-
-    def report(self, **tokens: int) -> None:
-        """Reports the totals of its prompt tokens, as Hearth's connector does after its first report without any."""
-        with AdapterClient(self._node.addr, deadline_ms=TIMEOUT_MS) as client:
-            for totals in [{}, tokens]:
-                assert client.report_engine({"process": self._model, "models": [self._model], "tokens": totals})
-
-    def _chain(self, tokens: list[int]) -> dict:
-        return {"model": self._model, "token_ids": tokens}
-
-    def _publish(self, event: list, tokens: list[int], *, is_cached: bool) -> None:
-        def is_applied() -> bool:
-            # Batches are lost until the node has subscribed.
-            self.socket.send_multipart([b"", self._batches.to_bytes(8), msgpack.packb([time.time(), [event], None])])
-            self._batches += 1
-            time.sleep(0.1)
-            placed = self._node.post("v1/place", {"chain": self._chain(tokens), "dry_run": True})
-            return (placed["miss"] is None) == is_cached
-
-        until(is_applied)
-
-
-def block_hashes(tokens: list[int]) -> list[int]:
-    ends = range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS)
-    return [hash(tuple(tokens[:end])) % 2**63 for end in ends]
-
-
-def prompt(first_token: int, blocks: int) -> list[int]:
-    return list(range(first_token, first_token + blocks * BLOCK_TOKENS))
-
-
-def start_cluster(stack: ExitStack, hearthd: Path, folder: Path, count: int) -> list[ConsoleNode]:
-    nodes: list[ConsoleNode] = []
-    for number in range(1, count + 1):
-        nodes.append(ConsoleNode(hearthd, folder / f"node-{number}", nodes[0].addr if nodes else None))
-        stack.callback(nodes[-1].kill)
-        nodes[-1].wait()
-    return nodes
-
-
-@pytest.fixture
-def stack() -> Iterator[ExitStack]:
-    with ExitStack() as stack:
-        yield stack
 
 
 @pytest.fixture(scope="module")
@@ -156,46 +40,6 @@ def used(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[li
         yield nodes
 
 
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    program = shutil.which("chromium")
-    assert program, "chromium is not on PATH; run scripts/setup.sh deploy"
-    with sync_playwright() as playwright:
-        # Chromium has no sandbox for root.
-        yield playwright.chromium.launch(executable_path=program, chromium_sandbox=os.geteuid() != 0)
-
-
-@pytest.fixture
-def visit(browser: Browser, stack: ExitStack) -> Iterator[Callable[..., Page]]:
-    """Opens a page. Errors of scripts, and violations of the content security policy, fail the test."""
-    errors: list[str] = []
-
-    def open_page(url: str, width: int = 1280, **options: object) -> Page:
-        context = stack.enter_context(browser.new_context(viewport={"width": width, "height": 900}, **options))
-        page = context.new_page()
-        page.set_default_timeout(TIMEOUT_MS)
-        page.on("pageerror", lambda error: errors.append(str(error)))
-        page.on("console", lambda message: "Content Security" in message.text and errors.append(message.text))
-        page.goto(url)
-        return page
-
-    yield open_page
-    assert errors == []
-
-
-def check_accessibility(page: Page, state: str) -> None:
-    if folder := os.environ.get("SCREENSHOTS"):
-        page.screenshot(path=f"{folder}/{state}.png", full_page=True)
-    # With `preload`, axe would request the style sheet in a way that the policy of the page refuses.
-    results = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
-    assert results.violations_count == 0, results.generate_report()
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "the page scrolls sideways"
-
-
-def cells(page: Page, section: str, row: str) -> Locator:
-    return page.locator(f"#{section} tbody tr", has=page.locator("th", has_text=row)).locator("td")
-
-
 def expect_only_missing_voter(page: Page) -> None:
     """A healthy cluster of two nodes has this one problem."""
     expect(page.locator("#verdict")).to_have_text("1 problem")
@@ -216,18 +60,19 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
         )
         assert blocks == 64
         expect(page.locator(f"#{tier}")).to_contain_text(f"{blocks} blocks")
-        expect(page.locator(f"#{tier} .figure")).to_contain_text(f"{math.floor(10 * used_bytes / 2**20 + 0.5) / 10:g} MiB of")
+        expect(page.locator(f"#{tier} .figure")).to_contain_text(f"{used_bytes / 2**20:.1f} MiB of")
 
     # The page begins with the prompt tokens of both models.
-    expect(page.locator("#savings + #overview")).to_be_visible()
+    expect(page.locator("#sections > #savings:first-child")).to_be_visible()
     for source, tokens in [("engine", 2_000), ("hearth", 5_000), ("computed", 1_000)]:
         assert node.metric("hearth_router_prompt_tokens_total", f'source="{source}"') == tokens
         expect(page.locator(f"#tokens-{source} .figure")).to_have_text(f"{tokens:,} tokens")
-    expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3 s estimated.*87\.5%"))
-    expect(cells(page, "causes", "Stored but unusable")).to_have_text(["200", re.compile("^20")])
-    expect(page.locator("#causes th", has_text="Stored but unusable")).to_contain_text("checkpoint")
+    expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3\.0 s estimated.*87\.5%"))
+    expect(cells(page, "causes", "All models").nth(1)).to_have_text("200 20.0%")
+    expect(page.locator("#causes li", has_text="Stored but unusable")).to_contain_text("checkpoint")
     # An engine counts as running only shortly after a report.
-    expect(cells(page, "models", "llama")).to_have_text([re.compile("[01]"), "4,000", "2,500", "87.5%"])
+    row = [re.compile("[01]"), "87.5%", "1,000 25.0%", "2,500 62.5%", "500 12.5%", "1.5 s"]
+    expect(cells(page, "models", "llama")).to_have_text(row)
     for reason, title in [("evicted", "Evicted"), ("never_stored", "Never stored")]:
         counts = [node.metric(f"hearth_{source}_misses_total", f'reason="{reason}"') for source in ["router", "lookup"]]
         expect(cells(page, "misses", title)).to_have_text([*map(str, counts), "Explain"])
@@ -255,7 +100,7 @@ def test_charts_show_the_rates_of_the_history(used: list[ConsoleNode], visit: Ca
         },
     }
     page.route("**/status", lambda route: route.fulfill(json=status))
-    expect(page.locator("#throughput dd")).to_have_text(["3 MiB/s now", "0 B/s now"])
+    expect(page.locator("#throughput dd")).to_have_text(["3.0 MiB/s now", "0 B/s now"])
     expect(page.locator("#hit-rate dd")).to_have_text(["90.0% now", "60.0% now"])
     page.get_by_role("button", name="Pause").click()
     page.get_by_role("slider", name="Throughput").press("ArrowLeft")
@@ -266,22 +111,23 @@ def test_charts_show_the_rates_of_the_history(used: list[ConsoleNode], visit: Ca
     # The axis has two minutes, so this is 50 seconds ago.
     plot = page.locator("#throughput .plot")
     plot.hover(position={"x": plot.bounding_box()["width"] * 70 / 120, "y": 10})
-    expect(page.locator("#throughput dd").first).to_contain_text("1 MiB/s at")
+    expect(page.locator("#throughput dd").first).to_contain_text("1.0 MiB/s at")
 
 
 def test_chart_shows_the_hit_rate_at_other_capacities(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit(used[0].url)
     card = page.locator("#capacity-curve")
+    expect(card.get_by_role("heading")).to_have_text("Would more disk space help?")
     expect(card).to_contain_text("Too little traffic for a curve")
     expect(card.locator(".plot")).to_have_count(0)
 
     status = page.request.get(used[0].url + "console/status").json()
     hit_rates = {0.25: 0.4, 0.5: 0.6, 1: 0.8, 2: 0.9, 4: 0.95}
     points = [{"capacity_factor": each, "capacity_bytes": each * 2**40, "hit_rate": rate} for each, rate in hit_rates.items()]
-    status["cluster"]["hit_rates"] = {"points": points, "tracked_bytes": 1.5 * 2**40}
+    status["cluster"]["console"]["hit_rates"] = {"points": points, "tracked_bytes": 1.5 * 2**40}
     page.route("**/status", lambda route: route.fulfill(json=status))
     expect(card.locator(".figure")).to_have_text(["40.0%", "60.0%", "80.0%", "90.0%", "95.0%"])
-    expect(card.locator("dl > div").nth(2)).to_have_text("Now80.0% 1 TiB")
+    expect(card.locator("dl > div").nth(2)).to_have_text("Now80.0% 1.0 TiB")
     expect(card.locator(".line")).to_have_attribute("d", "M0.00,60.00 25.00,40.00 50.00,20.00 75.00,10.00 100.00,5.00h0")
     expect(card).to_contain_text("The traffic so far has 1.5 TiB of different blocks")
     check_accessibility(page, "capacity")
@@ -378,7 +224,8 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
 
     first.run("policy", "set", "--transfer-rate", "1KiB")
     third.put(200)
-    expect(page.locator("#first-steps")).to_be_hidden()
+    expect(page.locator("#summary")).to_contain_text("200 blocks")
+    expect(page.locator("#first-steps li")).to_have_count(3)
     first.run("node", "drain", "node-3")
     expect(transfers).to_contain_text(re.compile(r"Drain of node-3\d+ blocks \(.*MiB\) left"))
     first.run("policy", "set", "--transfer-rate", "1GiB")
@@ -388,6 +235,7 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
     first.run("policy", "set", "--replicas", "3", "--transfer-rate", "1KiB")
     expect(transfers).to_contain_text(re.compile(r"\d+ replicas \(.*\) left to copy"))
     Engine(first, "engine-0", "llama").socket.close()
+    expect(page.locator("#first-steps")).to_be_hidden()
     third.kill()
     for text in ["Nodes are downnode-3 (node 3)", "hearth node remove ID --force", "Too few nodes", "engine engine-0"]:
         expect(problems).to_contain_text(text)
@@ -447,11 +295,3 @@ def test_tls_requires_the_role_reader_or_operator(
             expect(page.locator("body")).to_contain_text("needs a certificate with the role reader or operator")
             for path in ["status", "explain?reason=evicted"]:
                 assert page.goto(f"{origin}/console/{path}").status == 403
-
-
-def http_status(url: str) -> int | None:
-    try:
-        with urllib.request.urlopen(url, context=ssl._create_unverified_context()) as answer:
-            return answer.status
-    except OSError:
-        return None

@@ -1,0 +1,81 @@
+//! The location of a model's files on this machine.
+
+use std::path::PathBuf;
+
+use hearth_text::path;
+
+/// The variables that locate the cache of Hugging Face in their order of precedence, each with the cache's path below it.
+///
+/// *Source*: `constants.py` of `huggingface_hub`. The crate `hf-hub` reads only `HF_HOME` before its version 1, which also
+/// requires a client for downloads.
+const CACHE_VARIABLES: [(&str, &str); 4] = [
+    ("HF_HUB_CACHE", ""),
+    ("HUGGINGFACE_HUB_CACHE", ""),
+    ("HF_HOME", "hub"),
+    ("XDG_CACHE_HOME", "huggingface/hub"),
+];
+const DEFAULT_CACHE: &str = "~/.cache/huggingface/hub";
+/// Every model that the gateway can use has one of these files.
+const KNOWN_FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "config.json"];
+
+/// Finds the files of a model by the name or path that an engine reports: a directory, or a model in the cache of Hugging
+/// Face.
+pub fn find_folder(root: &str) -> Option<PathBuf> {
+    let folder = PathBuf::from(root);
+    if folder.is_dir() {
+        return Some(folder);
+    }
+    find_in_cache(cache_folder(|name| std::env::var_os(name).map(PathBuf::from))?, root)
+}
+
+fn find_in_cache(cache: PathBuf, name: &str) -> Option<PathBuf> {
+    let model = hf_hub::Cache::new(cache).model(name.to_owned());
+    let file = KNOWN_FILES.iter().find_map(|name| model.get(name))?;
+    Some(file.parent()?.to_owned())
+}
+
+/// Returns the cache of Hugging Face. `variable` returns the value of an environment variable.
+fn cache_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
+    for (name, below) in CACHE_VARIABLES {
+        if let Some(value) = variable(name).filter(|value| !value.as_os_str().is_empty()) {
+            return Some(path::expand(value).ok()?.join(below));
+        }
+    }
+    path::expand(DEFAULT_CACHE.into()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_model_is_found_in_the_snapshot_of_its_main_branch() {
+        let cache = tempfile::tempdir().expect("a temporary directory");
+        let repository = cache.path().join("models--Qwen--Qwen3-8B");
+        for (folder, file) in [("refs", "main"), ("snapshots/abc", "tokenizer.json")] {
+            std::fs::create_dir_all(repository.join(folder)).expect("the cache is writable");
+            std::fs::write(repository.join(folder).join(file), "abc").expect("the cache is writable");
+        }
+        assert_eq!(
+            find_in_cache(cache.path().into(), "Qwen/Qwen3-8B"),
+            Some(repository.join("snapshots/abc"))
+        );
+        assert_eq!(find_in_cache(cache.path().into(), "Qwen/Qwen3-4B"), None);
+    }
+
+    #[test]
+    fn the_cache_is_where_the_python_library_has_it() {
+        let home = std::env::home_dir().expect("tests have a home directory");
+        let variables = [
+            ("HF_HUB_CACHE", "~/a", home.join("a")),
+            ("HUGGINGFACE_HUB_CACHE", "/b", "/b".into()),
+            ("HF_HOME", "$HOME/c", home.join("c/hub")),
+            ("XDG_CACHE_HOME", "/d", "/d/huggingface/hub".into()),
+            ("HF_HOME", "", home.join(".cache/huggingface/hub")),
+        ];
+        for (index, (_, _, expected)) in variables.iter().enumerate() {
+            let value = |name: &str| Some(variables[index..].iter().find(|each| each.0 == name)?.1.into());
+            assert_eq!(cache_folder(value).as_ref(), Some(expected));
+        }
+    }
+}
