@@ -23,6 +23,7 @@ use std::time::Duration;
 use clap::{CommandFactory, Parser};
 use clap_complete::Shell;
 use hearth_client::{Client, ClientConfig, NODE_HEALTH_TARGET, Tls};
+use hearth_daemon::variables::{trim_variables, with_empty_variables};
 use tracing_subscriber::EnvFilter;
 
 use crate::args::{Arguments, Command, ConnectionArgs, FabricCommand, OutputFormat};
@@ -30,7 +31,9 @@ use crate::exit::{BadRequest, ExitStatus};
 
 /// Runs the command in the arguments of this process, and returns its exit status.
 pub fn main() -> ExitCode {
-    let arguments = Arguments::parse();
+    trim_variables();
+    let arguments = Arguments::try_parse()
+        .unwrap_or_else(|error| with_empty_variables(error, &Arguments::command()).exit());
     start_logging();
     if let Command::Completion { shell } = arguments.command {
         print_completion_script(shell);

@@ -4,7 +4,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`settings`] | flags, environment and settings file, merged |
-//! | [`variables`] | the warning about environment variables that are not settings |
+//! | [`variables`] | checks of environment variables |
 //! | [`http`] | a server that limits the connections, memory and time of its callers |
 //! | [`telemetry`] | the log, and the export of traces and metrics |
 //! | [`open_files`] | the limit of open files |

@@ -5,6 +5,7 @@
 //! Its key in the file is the name of its flag, with underscores. The values of the file are passed to clap as further
 //! flags, so one parser checks the values of all sources. The program checks how settings combine, and applies changes.
 
+use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
 use hearth_text::{list, path};
 use toml::{Table, Value};
+
+use crate::variables::with_empty_variables;
 
 /// Help heading of the settings that a program reads only at its start.
 pub const FIXED: &str = "Settings that need a restart";
@@ -55,7 +58,10 @@ impl SettingSources {
         arguments: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Self, clap::Error> {
         let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
-        let matches = command.try_get_matches_from_mut(&arguments).map_err(with_changelog_tip)?;
+        let matches = command
+            .try_get_matches_from_mut(&arguments)
+            .map_err(with_changelog_tip)
+            .map_err(|error| with_empty_variables(error, &command))?;
         Ok(Self { command, arguments, without_file: matches.clone(), with_file: matches })
     }
 
@@ -150,10 +156,13 @@ impl SettingSources {
                 continue;
             }
             let text = texts.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(",");
-            let value = if is_list(setting) {
+            let switch = self.with_file.try_get_one::<bool>(setting.get_id().as_str());
+            let value = if let Ok(Some(is_on)) = switch {
+                Value::Boolean(*is_on)
+            } else if is_list(setting) {
                 Value::Array(list::split(&text).map(to_value).collect())
             } else {
-                to_value(&text)
+                to_value(text.trim())
             };
             table.insert(key_of(setting), value);
         }
@@ -203,6 +212,26 @@ pub fn path_value() -> impl TypedValueParser<Value = PathBuf> {
 /// Returns the parser for the path of a data file. It expands only `~`.
 pub fn data_path_value() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(path::expand_home)
+}
+
+/// A parser whose errors omit the value, because a URL may have a password.
+#[derive(Clone)]
+pub struct WithoutEcho<F>(pub F);
+
+impl<T, F> TypedValueParser for WithoutEcho<F>
+where
+    T: Clone + Send + Sync + 'static,
+    F: Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static,
+{
+    type Value = T;
+
+    fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
+        (self.0)(&value.to_string_lossy()).map_err(|problem| {
+            let name = argument.map(ToString::to_string).unwrap_or_default();
+            clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for '{name}': {problem}\n"))
+                .with_cmd(command)
+        })
+    }
 }
 
 /// Returns the message of a clap error in one line, without the usage.
@@ -265,7 +294,10 @@ fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str>
             Value::String(text) => text.clone(),
             Value::Integer(number) => number.to_string(),
             Value::Float(number) => number.to_string(),
-            Value::Boolean(is_on) => is_on.to_string(),
+            Value::Boolean(is_on) if setting.get_value_parser().type_id() == TypeId::of::<bool>() => {
+                is_on.to_string()
+            }
+            Value::Boolean(_) => return Err("is not a switch; write its value in quotes, such as \"off\""),
             Value::Datetime(_) | Value::Array(_) | Value::Table(_) => {
                 return Err("must be a string, a number, true or false");
             }
@@ -283,11 +315,8 @@ fn takes_commas(setting: &Arg) -> bool {
     setting.get_value_names().is_some_and(|names| names.iter().any(|name| name.ends_with("...")))
 }
 
-/// Returns the value of a flag as TOML, with quotes unless it is a number, `true` or `false`.
+/// Returns the value of a flag as TOML, with quotes unless it is a number.
 fn to_value(text: &str) -> Value {
-    if let Ok(is_on) = text.parse::<bool>() {
-        return Value::Boolean(is_on);
-    }
     match text.parse::<i64>() {
         // A name such as 007 must keep its zeros.
         Ok(number) if number.to_string() == text => Value::Integer(number),

@@ -1,9 +1,12 @@
-//! The check for environment variables that look like settings, but that no part of Hearth reads.
+//! Checks of the environment variables with Hearth's prefix: for stray white space, for empty values, and for unknown names.
 //!
-//! Such a variable is misspelt, or belongs to another release. It causes a warning and no error, because the user's own
+//! An unknown variable is misspelt, or belongs to another release. It causes a warning and no error, because the user's own
 //! scripts may set variables with the same prefix.
 
+use std::os::unix::process::CommandExt;
+
 use clap::Command;
+use clap::error::{ContextKind, ContextValue};
 
 /// The variables that `hearth` and the client libraries read, and `hearthd` does not. They often share one environment.
 const CLIENT_VARIABLES: &[&str] = &[
@@ -39,15 +42,67 @@ pub const GATEWAY_PREFIX: &str = "HEARTH_GATEWAY_";
 /// A variable is a misspelt setting if it differs from one in at most one of this many letters.
 const LETTERS_PER_TYPO: usize = 4;
 
-/// Logs a warning for each variable of this process that starts with `prefix`, and is neither a setting of `command` nor
-/// meant for another program. The warning omits the value, which could be a secret.
-pub fn warn_of_unknown_variables(command: &Command, prefix: &str) {
-    let settings: Vec<&str> = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()).collect();
-    for (name, _) in std::env::vars_os() {
-        if let Some(warning) = warning_for(&name.to_string_lossy(), prefix, &settings) {
-            tracing::warn!("{warning}");
+/// Removes the white space around the values of Hearth's variables, such as the carriage returns from a file with the line
+/// endings of Windows. With one in `HEARTH_REVISION`, an engine would silently share no blocks.
+///
+/// Safe Rust cannot change the environment, so the process replaces itself if a value changes. Call this first in `main`.
+pub fn trim_variables() {
+    let mut trimmed = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        if let Some(text) = value.to_str()
+            && name.to_string_lossy().starts_with(HEARTH_PREFIX)
+            && text.trim() != text
+        {
+            trimmed.push((name, text.trim().to_owned()));
         }
     }
+    if !trimmed.is_empty()
+        && let Ok(program) = std::env::current_exe()
+    {
+        let error =
+            std::process::Command::new(program).args(std::env::args_os().skip(1)).envs(trimmed).exec();
+        eprintln!(
+            "cannot remove the white space around the values of the {HEARTH_PREFIX} variables: {error}"
+        );
+    }
+}
+
+/// Adds the empty variables of `command` and its subcommands to an error, because clap names only their flags.
+pub fn with_empty_variables(mut error: clap::Error, command: &Command) -> clap::Error {
+    let arguments = command.get_subcommands().chain([command]).flat_map(Command::get_arguments);
+    let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    for argument in arguments
+        .filter(|argument| argument.get_long().is_some_and(|long| flag.starts_with(&format!("--{long}"))))
+    {
+        if let Some(name) = argument.get_env()
+            && std::env::var_os(name).is_some_and(|value| value.is_empty())
+        {
+            let tip = format!("the variable {} is empty; give it a value, or unset it", name.display());
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        }
+    }
+    error
+}
+
+/// Logs the warnings of [`unknown_variables`].
+pub fn warn_of_unknown_variables(command: &Command, prefix: &str) {
+    for warning in unknown_variables(command, prefix) {
+        tracing::warn!("{warning}");
+    }
+}
+
+/// Returns a warning for each variable of this process that starts with `prefix`, and is neither a setting of `command` nor
+/// meant for another program. The warning omits the value, which could be a secret.
+pub fn unknown_variables(command: &Command, prefix: &str) -> Vec<String> {
+    let settings: Vec<&str> = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()).collect();
+    let mut warnings = Vec::new();
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        if !is_service_link(&name, &value.to_string_lossy()) {
+            warnings.extend(warning_for(&name, prefix, &settings));
+        }
+    }
+    warnings
 }
 
 /// Returns the variable among `settings` of which `name` is a misspelt form. All settings start with [`HEARTH_PREFIX`].
@@ -65,10 +120,12 @@ fn warning_for(name: &str, prefix: &str, settings: &[&str]) -> Option<String> {
     }
     // The gateway checks its variables itself.
     let is_left_to_gateway = name.starts_with(GATEWAY_PREFIX) && prefix != GATEWAY_PREFIX;
-    if is_left_to_gateway || CLIENT_VARIABLES.contains(&name) || is_service_link(name) {
+    if is_left_to_gateway || CLIENT_VARIABLES.contains(&name) {
         return None;
     }
-    let question = match nearest_setting(name, settings) {
+    // A name such as HEARTH_LOG_LEVEL extends that of a setting.
+    let extended = settings.iter().copied().find(|setting| name.starts_with(&format!("{setting}_")));
+    let question = match nearest_setting(name, settings).or(extended) {
         Some(setting) => format!(" (did you mean {setting}?)"),
         None => String::new(),
     };
@@ -79,8 +136,9 @@ fn warning_for(name: &str, prefix: &str, settings: &[&str]) -> Option<String> {
 }
 
 /// Returns whether Kubernetes sets a variable of this form for a Service such as `hearth` or `hearth-voters`.
-fn is_service_link(name: &str) -> bool {
-    name.ends_with("_SERVICE_HOST") || name.ends_with("_PORT") || name.contains("_PORT_")
+fn is_service_link(name: &str, value: &str) -> bool {
+    let is_port = name.contains("_SERVICE_PORT") || name.contains("_PORT_") || value.starts_with("tcp://");
+    is_port || name.ends_with("_SERVICE_HOST")
 }
 
 #[cfg(test)]
@@ -102,17 +160,14 @@ mod tests {
 
     #[test]
     fn settings_and_the_variables_of_other_programs_cause_no_warning() {
-        for name in [
-            "PATH",
-            "HEARTH_ZONE",
-            "HEARTH_ADDR",
-            "HEARTH_GATEWAY_LISTEN",
-            "HEARTH_PORT",
-            "HEARTH_PORT_7400_TCP_ADDR",
-            "HEARTH_SERVICE_HOST",
-            "HEARTH_VOTERS_SERVICE_PORT_HTTP",
-        ] {
+        for name in ["PATH", "HEARTH_ZONE", "HEARTH_ADDR", "HEARTH_GATEWAY_LISTEN"] {
             assert_eq!(warning_for(name, HEARTH_PREFIX, SETTINGS), None);
+        }
+        for name in ["HEARTH_PORT_7400_TCP_ADDR", "HEARTH_SERVICE_HOST", "HEARTH_VOTERS_SERVICE_PORT_HTTP"] {
+            assert!(is_service_link(name, "7400"), "{name}");
+        }
+        for name in ["HEARTH_PORT", "HEARTH_GATEWAY_PORT"] {
+            assert!(is_service_link(name, "tcp://10.0.0.1:7400") && !is_service_link(name, "7400"), "{name}");
         }
     }
 
@@ -120,7 +175,6 @@ mod tests {
     fn the_gateway_checks_only_its_own_prefix() {
         let warning = |name: &str| warning_for(name, GATEWAY_PREFIX, &["HEARTH_GATEWAY_ENGINES"]);
         assert!(warning("HEARTH_GATEWAY_ENGINE").is_some());
-        assert_eq!(warning("HEARTH_GATEWAY_PORT"), None);
         assert_eq!(warning("HEARTH_ZONE"), None);
     }
 

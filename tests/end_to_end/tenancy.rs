@@ -413,6 +413,6 @@ async fn every_node_manages_namespaces_pins_and_the_policy() {
     assert!(changed(&there, &["unpin", id]) && !changed(&there, &["unpin", id]));
     hearth(&here, &["pin", &hashes[0], "--ttl", "0"]).assert_refused("a pin lasts");
     hearth(&here, &["unpin", "xyz"]).assert_refused("32 hexadecimal digits");
-    assert!(hearth(&here, &["namespace", "put", "default", "--pin-quota", "1000"]).code == Some(0));
+    assert!(hearth(&here, &["namespace", "put", "default", "--pin-quota", "1000B"]).code == Some(0));
     hearth(&here, &pin).assert_refused("may pin 1000 bytes");
 }

@@ -2,6 +2,7 @@
 
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
+use hearth_daemon::settings::WithoutEcho;
 use hearth_text::url::BaseUrl;
 
 /// The variable with the key for the gateway. It has no flag, because other users of a host can read command lines.
@@ -17,7 +18,7 @@ pub(crate) struct ConnectArgs {
     #[arg(value_enum)]
     pub(crate) agent: Agent,
     /// Address of hearth-gateway.
-    #[arg(long, default_value = "http://127.0.0.1:7500", value_name = "URL")]
+    #[arg(long, default_value = "http://127.0.0.1:7500", value_parser = WithoutEcho(parse_gateway_url), value_name = "URL")]
     pub(crate) gateway: BaseUrl,
     /// Name of the model. Default: the gateway's only model.
     #[arg(long, value_name = "NAME")]
@@ -31,6 +32,12 @@ pub(crate) struct ConnectArgs {
     /// Your own arguments for the agent.
     #[arg(last = true)]
     pub(crate) arguments: Vec<String>,
+}
+
+fn parse_gateway_url(text: &str) -> Result<BaseUrl, String> {
+    text.parse().map_err(|fix| {
+        format!("{fix}; if the gateway has API keys, put the key into the variable {API_KEY_VARIABLE}")
+    })
 }
 
 /// An agent for which Hearth has settings.

@@ -78,8 +78,8 @@ pub(crate) struct NamespacePutArgs {
     /// Seconds after which that priority falls back to 35; 0 is never, or above 35 a day after the last use.
     #[arg(long, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
-    /// Seconds after its first put by which a block is removed and then overwritten, even if it is used or pinned. At most
-    /// 30 days; 0 is never.
+    /// Time after its first put by which a block is removed and then overwritten, even if it is used or pinned, such as
+    /// 24h. At most 30 days; 0 is never.
     #[arg(long, value_parser = with_zero_as("none", duration::parse_seconds), value_name = "SECONDS")]
     pub(crate) max_age: Option<u64>,
     /// Number of replicas of each block; 0 uses the cluster policy.

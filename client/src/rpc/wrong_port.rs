@@ -39,16 +39,14 @@ pub(crate) async fn examine_seeds(config: &ClientConfig, failures: &mut NodeFail
             continue;
         }
 
-        if tls.is_none()
-            && let Ok(Ok(true)) =
-                tokio::time::timeout_at(deadline.into(), requires_tls(&failure.address)).await
-        {
-            failure.cause = FailureCause::TlsRequired;
-            continue;
-        }
-
         let options = connection_options(config);
         let Ok(connection) = Connection::tcp(&failure.address, options, deadline).await else {
+            if tls.is_none()
+                && let Ok(Ok(true)) =
+                    tokio::time::timeout_at(deadline.into(), requires_tls(&failure.address)).await
+            {
+                failure.cause = FailureCause::TlsRequired;
+            }
             continue;
         };
 

@@ -49,11 +49,16 @@ pub fn parse(text: &str, unit: TimeUnit) -> Result<Duration, String> {
         return Duration::try_from_secs_f64(count * unit.length().as_secs_f64()).map_err(|_| invalid());
     }
 
-    let duration = humantime::parse_duration(&text.to_lowercase()).map_err(|_| invalid())?;
-    if humantime::parse_duration(text).is_ok_and(|with_case| with_case != duration) {
+    if text.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M") {
         return Err(format!("the M in {text:?} could mean minutes or months; write min or days"));
     }
-    Ok(duration)
+    // The library would join the numbers in `1 5h`.
+    let words: Vec<&str> = text.split_whitespace().collect();
+    let is_digit = |character: char| character.is_ascii_digit();
+    if words.windows(2).any(|pair| pair[0].ends_with(is_digit) && pair[1].starts_with(is_digit)) {
+        return Err(invalid());
+    }
+    humantime::parse_duration(&text.to_lowercase()).map_err(|_| invalid())
 }
 
 fn saturating_duration(milliseconds: u128) -> Duration {
@@ -80,11 +85,8 @@ where
             return Err(format!("use a whole number of {}", unit.name()));
         }
         match T::try_from(nanoseconds / unit_nanoseconds) {
-            Ok(count) if count < *range.start() => {
-                Err(format!("use at least {} {}", range.start(), unit.name()))
-            }
-            Ok(count) if count <= *range.end() => Ok(count),
-            _ => Err(format!("use at most {} {}", range.end(), unit.name())),
+            Ok(count) if range.contains(&count) => Ok(count),
+            _ => Err(format!("use {} to {} {}", range.start(), range.end(), unit.name())),
         }
     }
 }
@@ -105,14 +107,17 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
     whole(TimeUnit::Milliseconds, 0..=u64::MAX)(text)
 }
 
-/// Formats a duration in the largest unit of which it has at least two, such as `90 s` or `3 h`. Below ten seconds, the
-/// result has one decimal.
+/// Formats a duration in the largest unit of which it has at least two, such as `90 s` or `3 h`. From one to ten seconds,
+/// the result has one decimal.
 pub fn format(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     for (unit_seconds, unit) in [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")] {
         if seconds >= 2.0 * unit_seconds {
             return format!("{} {unit}", (seconds / unit_seconds).round());
         }
+    }
+    if duration < Duration::from_secs(1) {
+        return format!("{} ms", duration.as_millis());
     }
     if seconds < 10.0 {
         return format!("{:.1} s", (seconds * 10.0).round() / 10.0);
@@ -148,11 +153,13 @@ mod tests {
             ("1,5h", "not a duration"),
             ("1:30", "not a duration"),
             ("5M", "minutes or months"),
+            ("5M 1H", "minutes or months"),
+            ("1 5h", "not a duration"),
             ("500ms", "whole number of seconds"),
             ("0.5", "whole number of seconds"),
-            ("0", "at least 1 seconds"),
-            ("2h", "at most 3600 seconds"),
-            ("99999999999", "at most 3600 seconds"),
+            ("0", "use 1 to 3600 seconds"),
+            ("2h", "use 1 to 3600 seconds"),
+            ("99999999999", "use 1 to 3600 seconds"),
         ] {
             let error = whole(TimeUnit::Seconds, 1..=3_600u32)(text).expect_err(text);
             assert!(error.contains(cause), "{text}: {error}");

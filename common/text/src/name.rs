@@ -37,12 +37,11 @@ pub fn escape_json(json: &str) -> String {
     escaped
 }
 
-/// Returns a name as the value of a label, for `metrics-exporter-prometheus`.
-///
-/// That exporter takes a backslash for the start of an existing escape. Two names could then become one series that appears
-/// twice, and Prometheus would drop samples.
+/// Returns a name as the value of a label, for `metrics-exporter-prometheus`. Different names have different labels.
 pub fn metric_label(name: &str) -> String {
-    escape(name).replace('\\', r"\\")
+    let label = escape(&name.replace('\\', r"\\"));
+    // The exporter takes a single backslash for the start of an existing escape, and would print two labels alike.
+    label.replace('\\', r"\\")
 }
 
 #[cfg(test)]
@@ -55,6 +54,7 @@ mod tests {
     fn only_unprintable_characters_are_escaped() {
         assert_eq!(escape("a\nb\x1b[2J\u{9b}\u{202e}"), r"a\nb\u{1b}[2J\u{9b}\u{202e}");
         assert_eq!(escape("Qwen/通义 \"é\" 👩‍💻"), "Qwen/通义 \"é\" 👩‍💻");
+        assert_ne!(metric_label("a\nb"), metric_label(r"a\nb"));
         assert_eq!(escape_json("[\n\"\u{9b}é\u{7f}\"]"), "[\n\"\\u009bé\\u007f\"]");
     }
 

@@ -9,11 +9,13 @@ use std::path::{Path, PathBuf};
 /// Removes surrounding white space, and expands a leading `~`, `$VARIABLE` and `${VARIABLE}`.
 ///
 /// # Errors
-/// A variable is not set, or as [`expand_home`].
+/// A variable is unset or empty, or as [`expand_home`].
 pub fn expand(path: PathBuf) -> Result<PathBuf, String> {
     let Some(text) = expandable_text(&path) else { return Ok(path) };
-    let expanded = shellexpand::env(text.trim()).map_err(|error| {
-        format!("the variable {} is not set; for a dollar sign, write $$", error.var_name)
+    // With an empty variable, `$DISK/blocks` would be on the root file system.
+    let value = |name: &str| env::var(name).ok().filter(|value| !value.is_empty()).map(Some).ok_or(());
+    let expanded = shellexpand::env_with_context(text.trim(), value).map_err(|error| {
+        format!("the variable {} is not set, or is empty; for a dollar sign, write $$", error.var_name)
     })?;
     expand_home(expanded.as_ref().into())
 }

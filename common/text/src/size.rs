@@ -27,8 +27,9 @@ pub fn parse(text: &str) -> Result<u64, String> {
 /// The text is not a size.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    // The library would drop the fraction.
-    let is_fraction_of_bytes = text.parse::<f64>().is_ok_and(|number| number.fract() != 0.0);
+    // The library drops a fraction of a byte, and 0 turns many limits off.
+    let number = text.trim_end_matches(['B', 'b', ' ']);
+    let is_fraction_of_bytes = number.parse::<f64>().is_ok_and(|number| number.fract() != 0.0);
     match text.parse::<ByteSize>() {
         Ok(ByteSize::MAX) => Err(format!("{text:?} is too large; use less than 16EiB")),
         Ok(size) if !is_fraction_of_bytes => Ok(size.as_u64()),
@@ -39,21 +40,25 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
 /// Parses a transfer rate such as `2GiB`, `2GiB/s` or `100Gbit/s`, and returns bytes per second.
 ///
 /// # Errors
-/// The text is not a rate, or its unit could be bits or bytes, as in `100Gb`.
+/// The text is not a rate, or its unit could be bits or bytes, as in `100G` and `100Gb`.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    let amount = text.strip_suffix("/s").or_else(|| text.strip_suffix("ps")).unwrap_or(text);
-    if let Some(bits) = amount.strip_suffix("bit").or_else(|| text.strip_suffix("bps")) {
-        return Ok(parse(bits)?.div_ceil(8));
-    }
-    // Binary units are not usual for bits, so `2gib` is not ambiguous.
-    if let Some(number) = amount.strip_suffix('b')
-        && !number.ends_with('i')
+    let invalid = |_| format!("{text:?} is not a rate; add a unit, as in 2GiB/s or 100Gbit/s");
+    let amount = ["/s", "/sec", "ps"].iter().find_map(|period| text.strip_suffix(period)).unwrap_or(text);
+    let bit_units = ["bit", "bits", "Bit", "Bits"];
+    if let Some(bits) =
+        text.strip_suffix("bps").or_else(|| bit_units.iter().find_map(|unit| amount.strip_suffix(unit)))
     {
-        parse_bytes(amount)?;
+        return Ok(parse(bits).map_err(invalid)?.div_ceil(8));
+    }
+
+    let bytes = parse(amount).map_err(invalid)?;
+    // `100G` and `100Gb` are the usual names of a NIC's speed in bits.
+    if amount.ends_with(char::is_alphabetic) && !amount.ends_with(['B', 'i']) {
+        let number = amount.trim_end_matches('b');
         return Err(format!("{text:?} could mean bits or bytes; write {number}bit/s or {number}B/s"));
     }
-    parse(amount)
+    Ok(bytes)
 }
 
 /// Parses an amount per day such as `8TiB` or `8TiB/day`, and returns bytes.
@@ -63,6 +68,9 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
 pub fn parse_per_day(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let amount = ["/day", "/d", "per day"].iter().find_map(|period| text.strip_suffix(period));
+    if text.ends_with("/s") {
+        return Err("write the bytes per day, such as 8TiB/day".into());
+    }
     parse(amount.unwrap_or(text))
 }
 
@@ -109,7 +117,7 @@ mod tests {
 
     #[test]
     fn ambiguous_and_invalid_sizes_name_the_cause() {
-        for bad in ["", "GiB", "-1", "1,5GiB", "9XB", "NaN", "inf", "2000000.5"] {
+        for bad in ["", "GiB", "-1", "1,5GiB", "9XB", "NaN", "inf", "2000000.5", "0.4B"] {
             assert!(parse(bad).expect_err(bad).contains("is not a size"), "{bad}");
         }
         for plain in ["8", "500", "0.5", "1048575"] {
@@ -121,11 +129,11 @@ mod tests {
 
     #[test]
     fn rates_distinguish_bits_from_bytes() {
-        for text in ["100Gbit", "100 Gbit/s", "100Gbps", "12.5GB", "12.5 GB/s", "12.5GBps", "12.5G"] {
+        for text in ["100Gbit", "100 Gbit/s", "100Gbps", "12.5GB", "12.5 GB/s", "12.5GBps", "100GBit/s"] {
             assert_eq!(parse_rate(text), Ok(12_500_000_000), "{text}");
         }
-        assert_eq!(parse_rate("2gib"), Ok(2 << 30));
-        for text in ["100Gb", "100Gb/s"] {
+        assert_eq!(parse_rate("2Gi"), Ok(2 << 30));
+        for text in ["100G", "100Gb", "100Gb/s", "100Gb/sec"] {
             assert!(parse_rate(text).expect_err(text).ends_with("write 100Gbit/s or 100GB/s"), "{text}");
         }
         assert!(parse_rate("100/s").expect_err("no unit").contains("add a unit"));

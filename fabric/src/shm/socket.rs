@@ -21,7 +21,7 @@ const LOCAL_NODES_MAX: usize = 64;
 /// user's session, else `/run/hearth` for root. `None` if there is none of these.
 pub fn default_socket_dir() -> Option<PathBuf> {
     if let Some(dir) = std::env::var_os(SOCKET_DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
-        if dir == "off" {
+        if dir.eq_ignore_ascii_case("off") {
             return None;
         }
         // A node refuses such a value at its start, so no socket is there.

@@ -15,8 +15,6 @@ const CACHE_VARIABLES: [(&str, &str); 4] = [
     ("XDG_CACHE_HOME", "huggingface/hub"),
 ];
 const DEFAULT_CACHE: &str = "~/.cache/huggingface/hub";
-/// Every model that the gateway can use has one of these files.
-const KNOWN_FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "config.json"];
 
 /// Finds the files of a model by the name or path that an engine reports: a directory, or a model in the cache of Hugging
 /// Face.
@@ -29,9 +27,11 @@ pub fn find_folder(root: &str) -> Option<PathBuf> {
 }
 
 fn find_in_cache(cache: PathBuf, name: &str) -> Option<PathBuf> {
-    let model = hf_hub::Cache::new(cache).model(name.to_owned());
-    let file = KNOWN_FILES.iter().find_map(|name| model.get(name))?;
-    Some(file.parent()?.to_owned())
+    let repository = cache.join(hf_hub::Repo::model(name.to_owned()).folder_name());
+    // The crate would keep the line break of a reference that a script has written.
+    let commit = hearth_text::file::read(&repository.join("refs/main")).ok()?;
+    let snapshot = repository.join("snapshots").join(commit.trim());
+    snapshot.is_dir().then_some(snapshot)
 }
 
 /// Returns the cache of Hugging Face. `variable` returns the value of an environment variable.
@@ -54,7 +54,7 @@ mod tests {
         let repository = cache.path().join("models--Qwen--Qwen3-8B");
         for (folder, file) in [("refs", "main"), ("snapshots/abc", "tokenizer.json")] {
             std::fs::create_dir_all(repository.join(folder)).expect("the cache is writable");
-            std::fs::write(repository.join(folder).join(file), "abc").expect("the cache is writable");
+            std::fs::write(repository.join(folder).join(file), "abc\n").expect("the cache is writable");
         }
         assert_eq!(
             find_in_cache(cache.path().into(), "Qwen/Qwen3-8B"),

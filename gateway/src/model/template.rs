@@ -35,6 +35,7 @@ impl Template {
         }
 
         let mut config = read_json(&folder.join("tokenizer_config.json"))?;
+        // The engine renders a byte-order mark as a part of the prompt, so the mark stays.
         if let Ok(source) = std::fs::read_to_string(folder.join("chat_template.jinja")) {
             config["chat_template"] = source.into();
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use axum::http::HeaderValue;
 use clap::{Args, Command};
-use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, SettingsFileError, path_value};
+use hearth_daemon::settings::{FIXED, RELOADED, SettingSources, SettingsFileError, WithoutEcho, path_value};
 use hearth_daemon::telemetry::{LogFormat, LogLevel};
 use hearth_text::duration::{self, TimeUnit};
 use hearth_text::list::{self, CommaList};
@@ -50,7 +50,7 @@ pub struct Settings {
     pub config: Option<PathBuf>,
     /// An engine: a name of your choice, and its address. Can be repeated. With
     /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
-    #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_parser = list::non_empty(NamedEngine::from_str))]
+    #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_parser = WithoutEcho(list::non_empty(NamedEngine::from_str)))]
     pub engine: Vec<CommaList<NamedEngine>>,
     /// File with the API key of the engines (their `--api-key`).
     #[arg(long, value_name = "FILE", value_parser = path_value())]

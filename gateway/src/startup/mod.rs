@@ -55,8 +55,13 @@ const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The settings are invalid, or the address is in use.
+pub fn main() -> anyhow::Result<()> {
+    hearth_daemon::variables::trim_variables();
+    run()
+}
+
 #[tokio::main]
-pub async fn main() -> anyhow::Result<()> {
+async fn run() -> anyhow::Result<()> {
     let sources =
         SettingSources::parse(Settings::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
     let settings = Settings::read(&sources)?;

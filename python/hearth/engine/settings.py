@@ -68,6 +68,8 @@ class EngineSettings:
     @classmethod
     def _parse_text(cls, name: str, value: Any) -> Any:
         """Converts a size, a duration or a list that is written as for `hearth run`, such as `"4GiB"`, `"2s"` or `"a, b"`."""
+        if name == "harmless" and isinstance(value, list) and all(type(each) is str for each in value):
+            return split_list(",".join(value))
         if not isinstance(value, str):
             return value
         try:

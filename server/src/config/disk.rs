@@ -59,6 +59,10 @@ impl DiskConfig {
 }
 
 fn parse_slab(text: &str) -> Result<SlabConfig, String> {
+    let has_size = |word: &str| word.rsplit_once(':').is_some_and(|(_, size)| size::parse(size).is_ok());
+    if text.split([' ', '\n', ';']).filter(|word| has_size(word)).count() > 1 {
+        return Err("write commas between the slabs".into());
+    }
     match text.rsplit_once(':') {
         Some((path, capacity)) if !path.is_empty() => {
             Ok(SlabConfig { path: path::expand(path.into())?, capacity_bytes: size::parse(capacity)? })

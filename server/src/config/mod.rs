@@ -292,6 +292,8 @@ mod tests {
             ("--expected-block-size", "256"),
             ("--nvme-slab", "/a:1GiB,/b:500"),
             ("--nvme-slab", ""),
+            ("--nvme-slab", "/a:1GiB /b:1GiB"),
+            ("--cluster-name", "my cluster"),
             ("--shutdown-timeout-s", "500ms"),
             ("--tls-dir", "$HEARTH_UNSET/node"),
         ] {
@@ -338,6 +340,8 @@ mod tests {
         {
             assert_eq!(settings_of(content).expect("valid settings"), expected);
         }
+        let error = settings_of(b"socket_dir = false").expect_err("not a path").to_string();
+        assert!(error.contains("`socket_dir` is not a switch"), "{error}");
         let error = settings_of(b"tls_dir = '/Ren\xE9'").expect_err("Latin-1 in a value").to_string();
         assert!(error.contains("`tls_dir` has invalid characters; save the file as UTF-8"), "{error}");
     }
@@ -350,7 +354,7 @@ mod tests {
             "007",
             "--zone",
             "r1",
-            "--storage-only",
+            "--storage-only=yes",
             "--separate-cache",
             "--write-budget=8TiB",
             "--directory-memory",

@@ -60,7 +60,7 @@ pub(super) fn rdma_listen(text: &str) -> Result<RdmaListen, String> {
 }
 
 pub(super) fn folder_or_off(path: PathBuf) -> Option<PathBuf> {
-    if path.as_os_str() == "off" {
+    if path.as_os_str().eq_ignore_ascii_case("off") {
         return None;
     }
     Some(path)

@@ -132,6 +132,8 @@ pub struct Config {
     /// Name of the cluster that this node forms or must belong to. Engines follow a new cluster of the same name once the
     /// old one is lost. Default: derived from --join when the cluster forms, or without it from the address of this node.
     #[arg(long, env = "HEARTH_CLUSTER_NAME", value_name = "NAME")]
+    // By default, clap would use `From<String>`, which accepts every text.
+    #[arg(value_parser = str::parse::<ClusterName>)]
     pub cluster_name: Option<ClusterName>,
     /// Number of Raft groups that share the directory, 1 to 64, if this node forms the cluster. It cannot be changed
     /// later.

@@ -29,7 +29,8 @@ pub(crate) enum FindingScope {
 }
 
 impl FindingKind {
-    /// Returns a finding of this kind, with `facts` as the description of what was observed. Long facts are cut to
+    /// Returns a finding of this kind, with `facts` as the description of what was observed. Tenants choose names in
+    /// the facts, so control characters are escaped. Long facts are cut to
     /// [`FACTS_CHARS_MAX`] characters.
     pub(crate) fn with(&self, facts: &str) -> v1::Finding {
         v1::Finding {
@@ -38,7 +39,7 @@ impl FindingKind {
             is_error: self.is_error,
             is_cluster_wide: self.scope != FindingScope::Node,
             title: self.title.into(),
-            facts: facts.chars().take(FACTS_CHARS_MAX).collect(),
+            facts: hearth_text::name::escape(facts).chars().take(FACTS_CHARS_MAX).collect(),
             fix: self.fix.into(),
         }
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_proto::router::{PromptTokens, SharingState};
 use hearth_proto::v1;
 use hearth_router_service::RunningEngine;
+
 use hearth_text::name::escape;
 
 use super::catalog::{self, FindingKind};
@@ -81,7 +82,7 @@ fn token_finding(
             list(names)?
         ));
     }
-    Some(kind.with(&escape(&list(facts)?)))
+    Some(kind.with(&list(facts)?))
 }
 
 fn describe_model(engine: &RunningEngine) -> String {

@@ -26,6 +26,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `hearthd` with the arguments of this process.
 pub fn main() -> ExitCode {
+    hearth_daemon::variables::trim_variables();
     let sources =
         SettingSources::parse(Config::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
     let config = match Config::read(&sources) {
@@ -36,6 +37,9 @@ pub fn main() -> ExitCode {
         }
     };
     if config.print_config {
+        for warning in hearth_daemon::variables::unknown_variables(&Config::command(), HEARTH_PREFIX) {
+            eprintln!("hearthd: warning: {warning}");
+        }
         print_config(&config);
         return ExitCode::SUCCESS;
     }

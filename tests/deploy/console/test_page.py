@@ -16,7 +16,7 @@ from playwright.sync_api import Page, expect
 
 from hearth_testkit import free_port, until
 
-HOSTILE = '<img src=x onerror="document.title=1">'
+HOSTILE = '<img src=x onerror="document.title=1">\u202e\n'
 PAGE_BYTES_MAX = 300_000
 
 
@@ -152,7 +152,7 @@ def test_findings_are_problems_with_fixes(used: list[ConsoleNode], visit: Callab
 def test_names_of_tenants_are_text(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit(used[0].url)
     for section in ["models", "prefixes", "sessions"]:
-        expect(page.locator(f"#{section}")).to_contain_text(HOSTILE)
+        expect(page.locator(f"#{section}")).to_contain_text(HOSTILE[:-2] + r"\u{202e}\n")
     page.get_by_role("button", name="Explain: Evicted").click()
     expect(page.get_by_role("dialog").locator("tbody")).to_be_visible()
     expect(page.locator("img")).to_have_count(0)

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use hearth_harness::{NodeOptions, hearthd_binary};
+use hearth_harness::{NodeOptions, hearth_command, hearthd_binary};
 use serde_json::json;
 
+use crate::bad_input::assert_contains_all;
 use crate::support::{hearth, hearth_ok, start_nodes, start_nodes_with};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,6 +59,30 @@ async fn a_list_with_spaces_gives_a_node_all_its_drives() {
         (status.drive_faults, status.store.map(|store| store.nvme_capacity_bytes)),
         (Vec::new(), Some(512 << 20))
     );
+}
+
+#[test]
+fn variables_are_trimmed_and_an_empty_or_misspelled_one_is_named() {
+    let run = |variables: &[(&str, &str)]| {
+        let mut command = Command::new(hearthd_binary().expect("hearthd is built"));
+        let output =
+            command.arg("--print-config").envs(variables.iter().copied()).output().expect("hearthd runs");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    let printed =
+        run(&[("HEARTH_CLUSTER_NAME", "c\r"), ("HEARTH_INSECURE", " 1\r"), ("HEARTH_LOG_LEVEL", "debug")]);
+    assert_contains_all(&printed, &["cluster_name = \"c\"", "insecure = true", "(did you mean HEARTH_LOG?)"]);
+    for name in ["HEARTH_TLS_DIR", "HEARTH_JOIN"] {
+        assert_contains_all(&run(&[(name, "")]), &[&format!("the variable {name} is empty")]);
+    }
+
+    let mut command = hearth_command("127.0.0.1:1");
+    let output = command
+        .args(["run", "--dry-run", "--", "vllm", "serve", "m"])
+        .env("HEARTH_REVISION", "v1\r")
+        .output()
+        .expect("hearth runs");
+    assert_contains_all(&String::from_utf8_lossy(&output.stdout), &[r#""revision":"v1""#]);
 }
 
 #[test]

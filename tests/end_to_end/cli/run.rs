@@ -334,7 +334,7 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
             "adds that tier itself",
         ),
         ("--load-timout-ms 5 -- vllm serve m", "--load-timeout-ms"),
-        ("--load-timeout-ms 0 -- vllm serve m", "1..=600000"),
+        ("--load-timeout-ms 0 -- vllm serve m", "use 1 to 600000 milliseconds"),
         ("--addr 10.0.0.1:port -- vllm serve m", "10.0.0.1:port"),
         ("--tls-dir /missing -- vllm serve m", "/missing"),
         ("--linker -- vllm serve m", "--linker (HEARTH_LINKER) cannot be used with vLLM"),

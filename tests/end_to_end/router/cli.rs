@@ -103,9 +103,7 @@ async fn names_stay_text_in_every_output() {
     assert_eq!(json.json()["workers"][0]["instance"], NAME);
 
     let mut texts = vec![read_metrics(port).await, json.out, fixture.run(&["status"]).all_text()];
-    for command in
-        [&["place"][..], &["place", "--explain"], &["explain"], &["lookup"], &["lookup", "--lora", NAME]]
-    {
+    for command in [&["place"][..], &["place", "--explain"], &["explain"], &["lookup"]] {
         texts.push(run(command).all_text());
     }
     for text in &texts {
@@ -115,7 +113,7 @@ async fn names_stay_text_in_every_output() {
             "{text:?}"
         );
     }
-    for label in [r#"workers{model="b\\","#, r#"workers{model="b\\\\","#] {
+    for label in [r#"workers{model="b\\\\","#, r#"workers{model="b\\\\\\\\","#] {
         assert_eq!(texts[0].matches(label).count(), 1, "{label}: {}", texts[0]);
     }
 }

@@ -97,7 +97,7 @@ async fn each_problem_has_a_message_with_its_fix() {
         ("codex --gateway http://user:key@localhost".into(), "put the key into the variable"),
     ] {
         let error = error_of(&connect(&arguments, &[("PATH", "/nonexistent")]).await);
-        assert!(error.contains(message), "{arguments}: {error}");
+        assert!(error.contains(message) && !error.contains("user:key"), "{arguments}: {error}");
     }
 
     let small = connect(&format!("claude --gateway {gateway} --context-tokens 8192 --dry-run"), &[]).await;

@@ -74,7 +74,9 @@ where
     let words = text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
     let mut numbers = Vec::new();
     for word in words {
-        let number = word.parse().map_err(|error| format!("{word:?}: {error}"))?;
+        let number = word.parse().map_err(|error| {
+            format!("{word:?}: {error}; write only whole numbers, with commas or spaces between them")
+        })?;
         numbers.push(number);
     }
     Ok(numbers)

@@ -95,7 +95,7 @@ fn print_models(status: &ClusterStatus) {
     let shown_models = &models[..models.len().min(ROWS_MAX)];
     let mut rows: Vec<_> = shown_models.iter().map(|model| (model_name(model), model.tokens)).collect();
     if rows.len() > 1 {
-        rows.push(("all".into(), status.tokens));
+        rows.push(("(all)".into(), status.tokens));
     }
 
     let header = ["PROMPT TOKENS", "HIT RATE", "ENGINE'S CACHE", "FROM HEARTH", "COMPUTED", "PREFILL SAVED"];
@@ -237,12 +237,12 @@ fn print_cache(status: &ClusterStatus) {
     });
     print_field("block reads", &reads);
 
-    print_field("eviction age", &format_eviction_age(cache));
+    print_field("eviction age", &status.cache.describe(format_eviction_age));
     if let Some(ratio) = cache.written_per_put_byte {
         print_field("drive writes", &format!("{ratio:.2} bytes per byte put"));
     }
-    print_field("drive wear", &format_wear(&status.nodes));
-    print_field("write budget", &format_write_budget(status));
+    print_field("drive wear", &status.stores.describe(|_| format_wear(&status.nodes)));
+    print_field("write budget", &status.stores.describe(|_| format_write_budget(status)));
 
     let slow_nodes = status.nodes.iter().filter(|each| cache.slow_node_ids.contains(&each.node.node_id));
     let slow_names: Vec<&str> = slow_nodes.map(|each| each.node.name.as_str()).collect();
@@ -300,6 +300,9 @@ fn format_wear(rows: &[NodeStatus]) -> String {
     }
     match wear_by_node.iter().max_by(|(_, wear), (_, other_wear)| wear.total_cmp(other_wear)) {
         Some((name, wear)) => format!("up to {wear:.1} drive writes per day ({name})"),
+        None if rows.iter().any(|row| row.node.is_expected() && row.node.nvme_capacity_bytes > 0) => {
+            "unknown".into()
+        }
         None => "no disks".into(),
     }
 }
@@ -318,7 +321,7 @@ fn format_write_budget(status: &ClusterStatus) -> String {
         unwritten_blocks += store.unwritten_blocks;
     }
     if nodes_with_budget == 0 {
-        return "none".into();
+        return if status.stores.caveat().is_none() { "none".into() } else { "unknown".into() };
     }
 
     let total = size::format(total_bytes);
@@ -337,7 +340,9 @@ fn print_node_table(nodes: &[NodeStatus]) {
 /// Returns the cells of a node. The row is shorter if the node was not asked or has not responded.
 fn node_cells(status: &NodeStatus) -> Vec<String> {
     let mut cells = vec![format!("{} {}", status.node.node_id, status.node.name), status.state().into()];
-    if let (Some(store), Some(hits)) = (status.store(), status.hits()) {
+    if let Some(store) = status.store()
+        && let Some(hits) = status.hits()
+    {
         cells.extend([
             format_usage(store.host_used_bytes, store.host_capacity_bytes),
             format_usage(store.nvme_used_bytes, store.nvme_capacity_bytes),

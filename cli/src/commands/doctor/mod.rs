@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearth_client::{ClientConfig, DiscoveryError, Tls};
+use hearth_daemon::variables::{HEARTH_PREFIX, unknown_variables};
 use hearth_server::config::Config;
 use hearth_server::formats::check_formats;
 use rustix::process::Signal;
@@ -57,6 +58,9 @@ pub(crate) async fn doctor(
     if args.only != Some(DoctorScope::Cluster)
         && let Some(config) = examination.read_settings(&args).await
     {
+        for warning in unknown_variables(&Config::command(), HEARTH_PREFIX) {
+            examination.findings.push(Finding::warning("settings", warning, "correct or unset the variable"));
+        }
         node = Some(examination.check_host(config).await);
     }
     let selection_warning = examination.gather("rdma", rdma::check_engine_selection).await;

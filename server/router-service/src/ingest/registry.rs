@@ -458,7 +458,7 @@ impl Registry {
             let address =
                 view.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
             let name = self.node.display_name(view.partition.namespace(), view.worker.instance());
-            engines.push(format!("engine {}{address}: {cause}", name.replace(char::is_control, " ")));
+            engines.push(format!("engine {name}{address}: {cause}"));
         }
         engines
     }

@@ -263,10 +263,7 @@ impl EngineReports {
             let Some(layout) = decode_layout(&record) else { continue };
             if !layout.hashing_problem.is_empty() {
                 let models = self.node.display_name(namespace, &layout.models.join(", "));
-                // A tenant chooses both texts, which must not control the terminal of an operator.
-                problems.insert(
-                    format!("model {models}: {}", layout.hashing_problem).replace(char::is_control, " "),
-                );
+                problems.insert(format!("model {models}: {}", layout.hashing_problem));
             }
         }
         problems.into_iter().collect()

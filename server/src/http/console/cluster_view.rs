@@ -106,8 +106,10 @@ impl ClusterView {
     pub(super) fn status(&self, models: Result<Vec<ServedModel>, String>) -> ClusterStatus {
         let mut nodes = Vec::new();
         for node in self.cluster.nodes() {
-            let mut response = self.answers.lock().get(&node.node_id).cloned().filter(|_| node.is_expected());
-            if response.is_none() && node.is_expected() && node.state() == NodeState::Down {
+            let mut response = self.answers.lock().get(&node.node_id).cloned();
+            if !node.is_expected() {
+                response = None;
+            } else if response.is_none() && node.state() == NodeState::Down {
                 response = Some(Err("it sends no heartbeats".into()));
             }
             nodes.push(NodeStatus { node, response });

@@ -26,8 +26,8 @@ export function overview({ nodes, cache, stores, caveats, console }, rates) {
       {},
       poolTiles(cache),
       nodeStatesTile(nodes, cache.nodes, console.member_count),
-      tierTile("host", "Memory", stores.host),
-      tierTile("nvme", "NVMe", stores.nvme),
+      tierTile("host", "Memory", stores.host, nodes),
+      tierTile("nvme", "NVMe", stores.nvme, nodes),
       hitsTile(stores, rates),
     ),
   );
@@ -116,8 +116,12 @@ function nodeStatesTile(nodes, respondingCount, memberCount) {
 }
 
 /** The use of a tier on all nodes that have responded. */
-function tierTile(id, title, { capacity_bytes: capacityBytes, used_bytes: usedBytes, blocks }) {
-  if (capacityBytes === 0) return tile({ id, title, figure: "–", bar: meter(0), detail: prose("Off: set `--nvme-capacity`") });
+function tierTile(id, title, { capacity_bytes: capacityBytes, used_bytes: usedBytes, blocks }, nodes) {
+  if (capacityBytes === 0) {
+    const exists = nodes.some(({ node }) => node.state in STATE_TONES && node[`${id}_capacity_bytes`] > 0);
+    const detail = exists ? "Unknown: its nodes do not respond" : prose("Off: set `--nvme-capacity`");
+    return tile({ id, title, figure: "–", bar: meter(0), detail });
+  }
   return tile({
     id,
     title,

@@ -1,6 +1,8 @@
 // Elements of the page. Strings always become text nodes, so a name that a tenant chose cannot become markup.
 
 const SVG_TAGS = new Set(["svg", "g", "path"]);
+const UNPRINTABLE = /[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu;
+const ESCAPES = { "\n": "\\n", "\r": "\\r", "\t": "\\t" };
 
 /** Creates an element from "tag.class.class". Attributes and children that are null, undefined or false are left out. */
 export function element(selector, attributes, ...children) {
@@ -12,8 +14,14 @@ export function element(selector, attributes, ...children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (isPresent(value)) setAttribute(node, name, value);
   }
-  node.append(...children.flat(3).filter(isPresent));
+  node.append(...children.flat(3).filter(isPresent).map(escapeText));
   return node;
+}
+
+/** Escapes the characters in a text that `hearth status` escapes. They could reverse the text around a name. */
+function escapeText(child) {
+  if (typeof child !== "string") return child;
+  return child.replace(UNPRINTABLE, (character) => ESCAPES[character] ?? `\\u{${character.codePointAt(0).toString(16)}}`);
 }
 
 /** Gives `parent` these children. Existing nodes are changed in place, so focus, selection and scroll positions stay. */

@@ -96,15 +96,8 @@ function tokenColumn(title, cell) {
   return { title, classes: ".number", cell: (model) => (isKnown(model) ? cell(model) : "unknown") };
 }
 
-/** The table of the models with the sources of their prompt tokens. `workers` has the registered workers of each model. */
-export function models(servedModels, workers) {
-  const rows = [...servedModels];
-  // Engines that only publish events report no tokens.
-  for (const [modelName, engines] of Object.entries(workers)) {
-    const hasRow = servedModels.some((model) => model.name === modelName);
-    if (!hasRow) rows.push({ name: modelName, engines, computed_tokens: null });
-  }
-
+/** The table of the models with the sources of their prompt tokens. */
+export function models(rows) {
   const sourceColumns = Object.entries(SOURCES).map(([source, title]) =>
     tokenColumn(title, (model) => [count(model[`${source}_tokens`]), " ", small(percent(sourceShare(model, source)))]),
   );

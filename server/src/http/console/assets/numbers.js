@@ -67,7 +67,8 @@ export function duration(seconds) {
   for (const unit of TIME_UNITS) {
     if (seconds >= 2 * unit.seconds) return `${Math.round(seconds / unit.seconds)} ${unit.name}`;
   }
-  if (seconds < 10) return `${decimal(Math.round(10 * Math.max(seconds, 0)) / 10)} s`;
+  if (seconds < 1) return `${Math.round(1000 * Math.max(seconds, 0))} ms`;
+  if (seconds < 10) return `${decimal(Math.round(10 * seconds) / 10)} s`;
   return `${Math.round(seconds)} s`;
 }
 

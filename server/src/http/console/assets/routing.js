@@ -47,7 +47,7 @@ function ago(router, atMs) {
 }
 
 /** The table of the reasons for misses that have occurred, the most frequent one first. `router` may be null. */
-export function misses(router, history, isWide) {
+export function misses(router, history) {
   const rows = [];
   for (const reason of Object.keys(REASONS)) {
     const prompts = history.total(`hearth_router_misses_total:${reason}`);
@@ -69,7 +69,6 @@ export function misses(router, history, isWide) {
       title: "Why blocks are missing",
       scope: ROUTER_AND_NODE,
       note: "The first missing block of each request: prompts at the current router, lookups at this node.",
-      isWide,
     },
     table({ label: "Reasons for misses", rows, columns, empty: "No lookup at this node has missed a block." }),
   );
@@ -92,6 +91,18 @@ function explainButton(reason, router) {
     "aria-label": `Explain: ${reasonTitle(reason)}`,
   };
   return element("button", attributes, "Explain");
+}
+
+/** The table of the workers whose KV events the router follows. Those without Hearth's adapter report no tokens. */
+export function workers(router) {
+  const columns = [
+    { title: "Model", cell: ([model]) => name(model) },
+    { title: "Workers", classes: ".number", cell: ([, workerCount]) => count(workerCount) },
+  ];
+  return card(
+    { id: "workers", title: "Followed workers", scope: ROUTER, note: "The router knows the prefix caches of these workers." },
+    table({ label: "Followed workers", rows: Object.entries(router.workers), columns, empty: "No worker sends KV events." }),
+  );
 }
 
 /** The table of the cached prefixes that requests have used most. */
