@@ -231,18 +231,25 @@ def import_cycles(files: Files) -> Iterator[Violation]:
             yield Violation(root, 1, f"{', '.join(modules)} import each other; move what they share to one of them")
 
 
-# The top-level folders with crates, from the lowest layer to the highest. docs/architecture.md draws them.
+# The directories with crates, from the lowest layer to the highest. docs/architecture.md draws them.
 LAYERS = [
-    ["common"],
-    ["proto", "rocksdb", "huge-pages"],
-    ["tls"],
-    ["store", "fabric", "cluster", "router"],
-    ["pool", "client", "daemon"],
-    ["server", "gateway", "python", "examples"],
+    ["common/text"],
+    ["proto", "common/rocksdb", "common/huge-pages"],
+    ["common/tls"],
+    ["server/store", "fabric", "cluster", "server/router/core"],
+    ["server/pool/core", "client", "common/daemon", "server/service-common"],
+    ["server/router/service"],
+    ["server/pool/service"],
+    ["server/node", "gateway", "python", "examples"],
     ["cli"],
     ["testkit"],
     ["bench", "chaos"],
 ]
+
+
+def layer_folder(crate_path: str) -> str:
+    """Returns the entry of LAYERS that contains a crate."""
+    return next(folder for folders in LAYERS for folder in folders if f"{crate_path}/".startswith(f"{folder}/"))
 
 
 def upward_dependencies(files: Files) -> Iterator[Violation]:
@@ -258,11 +265,11 @@ def upward_dependencies(files: Files) -> Iterator[Violation]:
             continue
         path = f"{member}/Cargo.toml"
         manifest = tomllib.loads(files[path])
-        folder = member.partition("/")[0]
+        folder = layer_folder(member)
         for table in ("dependencies", "dev-dependencies"):
             own_crates = [name for name in manifest.get(table, {}) if name.startswith("hearth-")]
             for name in own_crates:
-                used_folder = workspace["dependencies"][name]["path"].partition("/")[0]
+                used_folder = layer_folder(workspace["dependencies"][name]["path"])
                 if used_folder == folder or (used_folder == "testkit" and table == "dev-dependencies"):
                     continue
                 if layer_by_folder[used_folder] >= layer_by_folder[folder]:
@@ -300,7 +307,7 @@ def broken_links(files: Files) -> Iterator[Violation]:
 
 
 def missing_paths(files: Files) -> Iterator[Violation]:
-    """Finds paths in the code spans of Markdown files, such as `store/src/lib.rs`, that do not exist.
+    """Finds paths in the code spans of Markdown files, such as `server/store/src/lib.rs`, that do not exist.
 
     A path starts at the root of the repository, at the folder of the document, or at that folder's `src`.
     """

@@ -180,8 +180,8 @@ mod tests {
 
     #[test]
     fn every_variable_of_the_command_line_is_known() {
-        let node_page = include_str!("../../docs/reference/configuration.md");
-        let cli_page = include_str!("../../docs/reference/cli.md");
+        let node_page = include_str!("../../../docs/reference/configuration.md");
+        let cli_page = include_str!("../../../docs/reference/cli.md");
         let words = cli_page.split(|each: char| !(each.is_ascii_uppercase() || each == '_'));
         for name in words.filter(|word| word.starts_with(HEARTH_PREFIX) && *word != HEARTH_PREFIX) {
             let is_node_setting = node_page.contains(&format!("`{name}`"));

@@ -1,6 +1,6 @@
 //! The gRPC services of a simulated node: those of `hearthd` that need only metadata.
 //!
-//! They behave like the services in `server/src/grpc`, but without a store.
+//! They behave like the services in `server/node/src/grpc`, but without a store.
 
 use std::time::{Duration, Instant};
 

@@ -179,7 +179,7 @@ impl DiskFacts {
 
 impl FileSystem {
     /// Returns the space of the file system that the store leaves free for the Raft logs and the index. The formula
-    /// repeats that in `store/src/nvme/growth.rs`.
+    /// repeats that in `server/store/src/nvme/growth.rs`.
     fn reserve_bytes(&self) -> u64 {
         let for_logs_bytes = (self.total_bytes / 4).clamp(64 << 20, 512 << 20);
         let for_index_bytes = self.total_bytes / 128;

@@ -408,10 +408,10 @@ mod tests {
     #[test]
     fn every_call_with_a_stream_of_requests_is_known() {
         let files = [
-            include_str!("../../../proto/proto/hearth/router/v1/router.proto"),
-            include_str!("../../../proto/proto/hearth/router/nodes/v1/nodes.proto"),
-            include_str!("../../../proto/proto/hearth/v1/cluster.proto"),
-            include_str!("../../../proto/proto/hearth/v1/raft.proto"),
+            include_str!("../../../../proto/proto/hearth/router/v1/router.proto"),
+            include_str!("../../../../proto/proto/hearth/router/nodes/v1/nodes.proto"),
+            include_str!("../../../../proto/proto/hearth/v1/cluster.proto"),
+            include_str!("../../../../proto/proto/hearth/v1/raft.proto"),
         ];
         let lines = files.iter().flat_map(|file| file.lines());
         let calls = lines.filter_map(|line| line.trim().strip_prefix("rpc ")?.split_once('('));

@@ -105,14 +105,14 @@ fn grpc_calls(folder: &Path, calls: &mut BTreeSet<String>) {
 fn every_call_has_a_rule() {
     let mut calls = BTreeSet::new();
     let crate_folder = std::env::var("CARGO_MANIFEST_DIR").expect("cargo runs the test");
-    grpc_calls(&Path::new(&crate_folder).join("../proto/proto"), &mut calls);
+    grpc_calls(&Path::new(&crate_folder).join("../../proto/proto"), &mut calls);
     assert!(calls.len() > 40, "{calls:?}");
     calls.extend(openapi_document().paths.paths.keys().cloned());
     // The routes that are not part of the API. A route elsewhere is refused until it has a rule.
     for source in [
         include_str!("../http/mod.rs"),
         include_str!("../http/console/mod.rs"),
-        include_str!("../../router-service/src/http/mod.rs"),
+        include_str!("../../../router/service/src/http/mod.rs"),
     ] {
         let routes = source.split(".route(").skip(1);
         calls.extend(routes.map(|route| route.split('"').nth(1).expect("a path").to_owned()));
@@ -220,7 +220,7 @@ fn findings_page_is_current() {
 
 #[test]
 fn every_finding_in_an_alert_exists() {
-    let alerts = std::fs::read_to_string("../deploy/alerts.yml").expect("the alerts are in the repository");
+    let alerts = std::fs::read_to_string("../../deploy/alerts.yml").expect("the alerts are in the repository");
     for selector in alerts.split("hearth_finding{code=").skip(1) {
         let codes = selector.split('"').nth(1).expect("the codes are in quotes");
         for code in codes.split('|') {
@@ -449,7 +449,7 @@ fn prose(text: &str) -> String {
 
 /// Compares a page with its generated text, or writes the page if `HEARTH_WRITE_DOCS` is set.
 fn check_page(name: &str, text: &str) {
-    let path = Path::new("../docs/reference").join(name);
+    let path = Path::new("../../docs/reference").join(name);
     if std::env::var_os("HEARTH_WRITE_DOCS").is_some() {
         std::fs::write(path, text).expect("the page can be written");
         return;

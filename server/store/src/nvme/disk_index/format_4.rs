@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn the_golden_cluster_has_short_and_probation_entries_and_keeps_all() {
         let crate_folder = std::env::var("CARGO_MANIFEST_DIR").unwrap();
-        let archive = Path::new(&crate_folder).join("../tests/release/golden/79c798e2/cluster.tar.gz");
+        let archive = Path::new(&crate_folder).join("../../tests/release/golden/79c798e2/cluster.tar.gz");
         let copy = tempfile::tempdir().unwrap();
         assert!(Command::new("tar").arg("-xzf").arg(archive).current_dir(&copy).status().unwrap().success());
 
