@@ -17,7 +17,7 @@ from typing import Any
 
 from hearth.engine.hints import Hints
 from hearth.vllm.connector.geometry import BlockGeometry, LayerGroups, round_down
-from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointPlaces, count_due_tokens
+from hearth.vllm.connector.scheduling.machines.snapshots import SnapshotPositions, count_due_tokens
 
 TRACE_HASH_TOKENS = 64
 IDLE_SECONDS = 900
@@ -37,24 +37,24 @@ class Model:
     state_tokens: int = 0
     """Size of its states, as the number of tokens whose attention has as many bytes."""
 
-    def places(self) -> CheckpointPlaces:
-        """Returns the connector's choice of checkpoints for this model."""
+    def places(self) -> SnapshotPositions:
+        """Returns the connector's choice of snapshots for this model."""
         page_tokens = dict.fromkeys((0, 1), self.geometry.block_tokens)
         states = [1] if self.state_tokens else []
         groups = LayerGroups(in_segments=[0], windows={}, states=states, page_tokens=page_tokens, draft_windows=[])
         # Sizes are in tokens of attention.
         due_tokens = count_due_tokens(self.state_tokens, self.geometry.block_tokens, self.geometry) if states else 0
-        return CheckpointPlaces(self.geometry, groups, dropped_tokens=0, interval_tokens=0, due_tokens=due_tokens)
+        return SnapshotPositions(self.geometry, groups, dropped_tokens=0, interval_tokens=0, due_tokens=due_tokens)
 
     def tail_tokens(self, end: int) -> int:
-        """Returns the size of the last pages in the checkpoint at `end`."""
+        """Returns the size of the last pages in the snapshot at `end`."""
         tokens = end - round_down(end - 1, self.geometry.segment_tokens)
         return ceil(tokens / self.geometry.block_tokens) * self.geometry.block_tokens
 
 
 @dataclass
 class StoredEnd:
-    """A checkpoint in a node."""
+    """A snapshot in a node."""
 
     position: int
     last_hash: list[int]
@@ -67,7 +67,7 @@ class StoredEnd:
         return self.position < tokens and hashes[: self.position // TRACE_HASH_TOKENS][-1:] == self.last_hash
 
     def advance(self, now: float, idle_seconds: float) -> None:
-        """Writes the checkpoint if it has lasted until `now`."""
+        """Writes the snapshot if it has lasted until `now`."""
         due_at = self.used_at + idle_seconds
         if due_at <= now and due_at < self.demoted_at:
             self.is_written = True
@@ -91,7 +91,7 @@ def requests_of(session: dict[str, Any], started_at: float = 0) -> Iterator[dict
 
 
 def replay(session: dict[str, Any], model: Model, idle_seconds: float) -> Counter[str]:
-    """Returns the sizes of a session's segments, tails and states, and of the written checkpoints, in tokens of attention."""
+    """Returns the sizes of a session's segments, tails and states, and of the written snapshots, in tokens of attention."""
     places = model.places()
     geometry = model.geometry
     hints = Hints(None)

@@ -9,7 +9,7 @@ use hearth_tls::Tls;
 
 use crate::blocks::{
     BlockChanger, BlockLocations, BlockLocator, BlockReader, BlockWriter, ChangeResult, Diagnostics,
-    GetOptions, GetResult, LookupResult, LookupRun, OwnNodeFetcher, PrefetchResult, PrefetchTarget,
+    GetOptions, GetResult, LocalNodeFetcher, LookupResult, LookupRun, PrefetchResult, PrefetchTarget,
     Prefetcher, PutBlock, PutOptions, PutResult, RetentionSetter, StoreProbe,
 };
 use crate::chain::Chain;
@@ -42,7 +42,7 @@ struct ClientParts {
     reader: BlockReader,
     writer: BlockWriter,
     prefetcher: Prefetcher,
-    fetcher: OwnNodeFetcher,
+    fetcher: LocalNodeFetcher,
     retention: RetentionSetter,
     pins: Pins,
     admin: Admin,
@@ -91,8 +91,8 @@ impl Client {
     /// Connects to the client's own node unless it is connected, so that the next get does not wait for the handshakes. The
     /// workers of engines call this at intervals, because their loads have short deadlines, and nodes restart.
     #[doc(hidden)]
-    pub async fn connect_own_node(&self) {
-        self.parts.store_probe.connect_own_node().await;
+    pub async fn connect_local_node(&self) {
+        self.parts.store_probe.connect_local_node().await;
     }
 
     // Reading blocks.
@@ -140,7 +140,7 @@ impl Client {
     /// Call this before a get of blocks of `block_bytes` each that other ranks on this host read too. Each block then crosses
     /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, or is stalled
     /// or silent for `stall_timeout`. `options` are those of the get.
-    pub async fn fetch_to_own_node(
+    pub async fn fetch_to_local_node(
         &self,
         lookup: &mut LookupResult,
         block_bytes: usize,
@@ -384,7 +384,7 @@ impl ClientParts {
             reader: BlockReader::new(&config, &topology, &locator, &transfer_log),
             writer: BlockWriter::new(&config, &topology, &discovery, &locator),
             prefetcher: Prefetcher::new(&config, &topology, &peers, &locator),
-            fetcher: OwnNodeFetcher::new(&config, &topology, &peers),
+            fetcher: LocalNodeFetcher::new(&config, &topology, &peers),
             retention: RetentionSetter::new(&config, &topology, &discovery, &locator, &changer),
             pins: Pins::new(&cluster),
             admin: Admin::new(&config, &topology, &discovery, &cluster),

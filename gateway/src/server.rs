@@ -14,7 +14,7 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
 use axum::{Json, Router};
-use hearth_daemon::http::OwnHosts;
+use hearth_daemon::http::AllowedHosts;
 use hearth_daemon::telemetry::{trace_of, without_names};
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::{Value, json};
@@ -54,12 +54,12 @@ pub struct ServerState {
     /// Whether load balancers must send no further requests.
     pub is_stopping: Arc<AtomicBool>,
     /// The names under which web browsers may reach the gateway.
-    hosts: OwnHosts,
+    hosts: AllowedHosts,
 }
 
 impl ServerState {
     /// Returns the state of a server that is not stopping.
-    pub fn new(gateway: Arc<Gateway>, prometheus: PrometheusHandle, hosts: OwnHosts) -> Self {
+    pub fn new(gateway: Arc<Gateway>, prometheus: PrometheusHandle, hosts: AllowedHosts) -> Self {
         Self { gateway, prometheus, is_stopping: Arc::default(), hosts }
     }
 }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use futures::StreamExt;
-use hearth_daemon::http::OwnHosts;
+use hearth_daemon::http::AllowedHosts;
 use hearth_daemon::settings::SettingSources;
 use hearth_gateway::gateway::Gateway;
 use hearth_gateway::server::{ServerState, routes};
@@ -114,7 +114,7 @@ impl Fixture {
         let read = Settings::read(&sources).expect("valid settings");
         let (gateway, tasks) = startup::start(read).expect("valid settings");
         let prometheus = PrometheusBuilder::new().build_recorder().handle();
-        let state = ServerState::new(Arc::clone(&gateway), prometheus, OwnHosts::default());
+        let state = ServerState::new(Arc::clone(&gateway), prometheus, AllowedHosts::default());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         fixture.address = format!("http://{}", listener.local_addr().expect("a bound socket"));
         fixture.running = Some((Arc::clone(&gateway), tasks));

@@ -29,7 +29,7 @@ use crate::rng::Rng;
 use crate::scheduler::{DIRECTORY_NODES, current_node, now, post, post_task, run_blocking};
 
 /// Starts the work of the engines on a host.
-type StartLoad = fn(&'static Arc<Host>, &Cluster, Options);
+type StartWorkload = fn(&'static Arc<Host>, &Cluster, Options);
 
 /// Time after which connecting to a node without power fails.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
@@ -194,7 +194,7 @@ impl Host {
 
     /// Schedules the start of the member in the host's runtime, which must be powered on, and returns at once. If the
     /// member ends, its result is stored in the host's `error`.
-    pub(crate) fn boot(self: &'static Arc<Self>, options: Options, start_load: StartLoad) {
+    pub(crate) fn boot(self: &'static Arc<Self>, options: Options, start_load: StartWorkload) {
         let (listener, accepted) = unbounded_channel();
         self.lock().listener = Some(listener);
         post_task(self.index, async move {
@@ -219,7 +219,7 @@ impl Host {
     async fn run_member(
         self: &'static Arc<Self>,
         options: Options,
-        start_load: StartLoad,
+        start_load: StartWorkload,
         mut accepted: UnboundedReceiver<Connection>,
     ) -> anyhow::Result<()> {
         let earlier_node_id = self.lock().node_id;

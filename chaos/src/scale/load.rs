@@ -22,7 +22,7 @@ const RANKS: u64 = 8;
 /// Keys of a prompt with 128,000 tokens: those of one rank, and those of all.
 pub(crate) const RANK_BLOCKS: u64 = 500;
 pub(crate) const PROMPT_BLOCKS: u64 = RANKS * RANK_BLOCKS;
-/// Keys of a lookup for the end of a prompt: the 16 positions within a segment at which a checkpoint may be, in all parts.
+/// Keys of a lookup for the end of a prompt: the 16 positions within a segment at which a snapshot may be, in all parts.
 const TAIL_BLOCKS: u64 = 16 * RANKS;
 /// Keys of a rank's put: the 1,024 new tokens of a turn.
 const PUT_BLOCKS: u64 = 4;
@@ -50,13 +50,13 @@ const PROBES_PER_S: u64 = 200;
 
 /// The load that the scenarios have set, and its results.
 #[derive(Default)]
-pub(crate) struct Load {
+pub(crate) struct Workload {
     /// Multiple of the normal rate of lookups. Zero stops the writes as well.
     pub(crate) factor: u32,
     pub(crate) measures_visibility: bool,
     /// Whether hosts store one block after the other, instead of a whole turn at once.
     pub(crate) writes_single_blocks: bool,
-    pub(crate) samples: LoadSamples,
+    pub(crate) samples: WorkloadSamples,
     /// Answers that name a node that has never stored the block.
     pub(crate) wrong: u64,
 }
@@ -69,13 +69,13 @@ struct TurnCalls {
     claims: u64,
     lookups_per_rank: u64,
     put_lookups_per_rank: u64,
-    /// Each takes a lookup of the new checkpoint, and one of the old checkpoint.
-    demoted_checkpoints: u64,
+    /// Each takes a lookup of the new snapshot, and one of the old snapshot.
+    demoted_snapshots: u64,
 }
 
 /// The results of one phase.
 #[derive(Default)]
-pub(crate) struct LoadSamples {
+pub(crate) struct WorkloadSamples {
     pub(crate) lookups: u64,
     /// The number of keys and the latency of each complete answer that was in time.
     pub(crate) lookup_ms: Vec<(u64, f64)>,
@@ -83,8 +83,8 @@ pub(crate) struct LoadSamples {
 }
 
 /// Locks the settings and the results of the load, which all hosts share. A second call deadlocks while the guard lives.
-pub(crate) fn load() -> MutexGuard<'static, Load> {
-    static LOAD: LazyLock<Mutex<Load>> = LazyLock::new(Mutex::default);
+pub(crate) fn load() -> MutexGuard<'static, Workload> {
+    static LOAD: LazyLock<Mutex<Workload>> = LazyLock::new(Mutex::default);
     LOAD.lock()
 }
 
@@ -231,7 +231,7 @@ async fn make_turn_calls(cluster: Cluster, owner: usize, first: u64) {
     .await;
     join_all((0..RANKS * calls.put_lookups_per_rank).map(|_| look_up_absent(&cluster, first, PUT_BLOCKS)))
         .await;
-    for _ in 0..2 * calls.demoted_checkpoints {
+    for _ in 0..2 * calls.demoted_snapshots {
         look_up_absent(&cluster, first, RANKS).await;
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::Options;
 use crate::host::{block_key, hosts};
 use crate::load::{
-    LoadSamples, PROMPT_BLOCKS, RANK_BLOCKS, SYSTEM_PROMPT, SYSTEM_PROMPT_HOSTS, VISIBLE_TIMEOUT, load,
+    PROMPT_BLOCKS, RANK_BLOCKS, SYSTEM_PROMPT, SYSTEM_PROMPT_HOSTS, VISIBLE_TIMEOUT, WorkloadSamples, load,
     session_blocks, start_load, turn_blocks,
 };
 use crate::network::LATENCY;
@@ -67,15 +67,15 @@ const PHASES: [Phase; 10] = [
 ];
 
 /// The results of running the current load for some time.
-struct MeasuredLoad {
+struct MeasuredWorkload {
     seconds: u32,
-    samples: LoadSamples,
+    samples: WorkloadSamples,
     /// The mean number of cores that each directory node has used.
     cores: [f64; DIRECTORY_NODES],
 }
 
 /// The answer to a claim, and the simulated time at which it arrived.
-struct AnsweredClaim {
+struct ClaimResponse {
     state: ClaimState,
     answered_at: Duration,
 }
@@ -238,7 +238,7 @@ impl Scenarios {
     }
 
     /// Sets the rate of lookups to `factor` times the normal one, lets the cluster settle, and returns the next samples.
-    fn measure_lookups_at(&mut self, factor: u32) -> LoadSamples {
+    fn measure_lookups_at(&mut self, factor: u32) -> WorkloadSamples {
         load().factor = factor;
         self.scheduler.run_ms(self.pause_ms_max(5).max(1_500));
         self.measure_load(2).samples
@@ -304,7 +304,7 @@ impl Scenarios {
     /// lookups that succeed meanwhile.
     fn join(&mut self) -> anyhow::Result<()> {
         let joining = self.options.nodes..hosts().len();
-        load().samples = LoadSamples::default();
+        load().samples = WorkloadSamples::default();
         let took_s = self.start(joining.clone())?;
         self.record(format!("{} nodes join at once: all ready", joining.len()), "s", took_s);
         let goodput = goodput_percent(&load().samples);
@@ -347,8 +347,8 @@ impl Scenarios {
 
     /// Runs the current load for `seconds` of simulated time, and returns the samples and the directory nodes' use of cores
     /// in that time. Discards earlier samples.
-    fn measure_load(&mut self, seconds: u32) -> MeasuredLoad {
-        load().samples = LoadSamples::default();
+    fn measure_load(&mut self, seconds: u32) -> MeasuredWorkload {
+        load().samples = WorkloadSamples::default();
         let cpu_before: [Duration; DIRECTORY_NODES] = from_fn(|node| self.scheduler.cpu(node));
         self.scheduler.run_ms(seconds as usize * 1_000);
 
@@ -357,13 +357,13 @@ impl Scenarios {
             (used_cpu / seconds).as_secs_f64()
         });
         let samples = std::mem::take(&mut load().samples);
-        MeasuredLoad { seconds, samples, cores }
+        MeasuredWorkload { seconds, samples, cores }
     }
 
     /// Runs the current load for `seconds`, and records under `name` its lookups, the traffic of the busiest directory
     /// node, and how soon new blocks are visible on other nodes. Returns the samples. Hosts write whole turns afterwards,
     /// also if they wrote single blocks before.
-    fn measure_writes(&mut self, name: &str, seconds: u32) -> anyhow::Result<LoadSamples> {
+    fn measure_writes(&mut self, name: &str, seconds: u32) -> anyhow::Result<WorkloadSamples> {
         reset_sent_bytes();
         load().measures_visibility = true;
         let mut measured = self.measure_load(seconds);
@@ -385,7 +385,7 @@ impl Scenarios {
     }
 
     /// Records the rate of lookups, their goodput, and the processor time of the busiest directory node.
-    fn record_load(&mut self, name: &str, measured: &MeasuredLoad, goodput_goal: Goal) {
+    fn record_load(&mut self, name: &str, measured: &MeasuredWorkload, goodput_goal: Goal) {
         let lookups_per_s = measured.samples.lookups as f64 / f64::from(measured.seconds);
         let busiest_cores = measured.cores.iter().copied().fold(0.0, f64::max);
         self.record(format!("{name}: lookups offered"), "1/s", lookups_per_s);
@@ -399,7 +399,7 @@ impl Scenarios {
     }
 
     /// Records the median and the 99th percentile of lookups that have `keys` keys each.
-    fn record_latency(&mut self, keys: u64, samples: &LoadSamples) -> anyhow::Result<()> {
+    fn record_latency(&mut self, keys: u64, samples: &WorkloadSamples) -> anyhow::Result<()> {
         let round_trip_ms = 2.0 * LATENCY.as_secs_f64() * 1e3;
         let goal = Goal::AtMost(2.0 + round_trip_ms);
         let of_length = samples.lookup_ms.iter().filter(|(key_count, _)| *key_count == keys);
@@ -592,13 +592,13 @@ fn busiest_sender_bytes() -> u64 {
 
 /// Schedules a task on a running node that claims a block which no other node claims. Returns at once, with the receiver of
 /// the answer.
-fn start_claim(node: usize) -> oneshot::Receiver<AnsweredClaim> {
+fn start_claim(node: usize) -> oneshot::Receiver<ClaimResponse> {
     let cluster = hosts()[node].cluster().expect("the scenario has started the node");
     let (sender, receiver) = oneshot::channel();
     post_task(node, async move {
         let state = claim(&cluster, node as u64, "first").await;
         // The receiver is gone if the scenario has failed.
-        let _unread = sender.send(AnsweredClaim { state, answered_at: now() });
+        let _unread = sender.send(ClaimResponse { state, answered_at: now() });
     });
     receiver
 }
@@ -617,7 +617,7 @@ async fn claim(cluster: &Cluster, number: u64, claimant: &'static str) -> ClaimS
 }
 
 /// Returns the share of lookups with a complete answer in time.
-fn goodput_percent(samples: &LoadSamples) -> f64 {
+fn goodput_percent(samples: &WorkloadSamples) -> f64 {
     samples.lookup_ms.len() as f64 * 100.0 / samples.lookups.max(1) as f64
 }
 

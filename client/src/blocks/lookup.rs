@@ -111,7 +111,7 @@ pub struct LookupResult {
     /// Whether the directory has answered, so that a block without a replica is not stored.
     is_complete: bool,
     /// Whether blocks of the client's own node may have further replicas that are not listed.
-    pub(super) prefers_own_node: bool,
+    pub(super) prefers_local_node: bool,
     trace: Option<TraceParent>,
 }
 
@@ -175,7 +175,7 @@ impl LookupResult {
             put_space_bytes: 0,
             source: first.source.clone(),
             is_complete: blocks.iter().all(|(lookup, _)| lookup.is_complete),
-            prefers_own_node: first.prefers_own_node,
+            prefers_local_node: first.prefers_local_node,
             trace: first.trace,
         }
     }
@@ -199,7 +199,7 @@ impl LookupResult {
             put_space_bytes: 0,
             source: Err(error),
             is_complete: false,
-            prefers_own_node: false,
+            prefers_local_node: false,
             trace,
         }
     }
@@ -256,7 +256,7 @@ impl BlockLocator {
             ..self.lookup_request(chain)
         };
         let mut lookup = self.lookup_or_miss(chain, request, deadline).await;
-        lookup.prefers_own_node = preferred_node.is_some();
+        lookup.prefers_local_node = preferred_node.is_some();
         // The miss of a segment does not show which of its parts a put may skip.
         if runs.iter().all(|run| run.is_use && run.parts <= 1) {
             self.remember_misses(&lookup);
@@ -534,7 +534,7 @@ fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult
         put_space_bytes: answer.put_space_bytes,
         source: Ok(source),
         is_complete: !answer.is_incomplete,
-        prefers_own_node: false,
+        prefers_local_node: false,
         trace: current_trace(),
     }
 }

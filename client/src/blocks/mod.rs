@@ -15,7 +15,7 @@ mod store_probe;
 pub(crate) use change::BlockChanger;
 pub use change::ChangeResult;
 pub use diagnostics::Diagnostics;
-pub(crate) use get::{BlockReader, OwnNodeFetcher};
+pub(crate) use get::{BlockReader, LocalNodeFetcher};
 pub use get::{GetOptions, GetResult, Hit, MissReason};
 pub use gpu_probe::GpuProbe;
 pub use locations::BlockLocations;

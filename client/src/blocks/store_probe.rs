@@ -45,8 +45,8 @@ impl StoreProbe {
         any_healthy(probed_data_peers.map(|peer| self.check_data_peer(peer, until))).await
     }
 
-    /// Implements [`crate::Client::connect_own_node`].
-    pub(crate) async fn connect_own_node(&self) {
+    /// Implements [`crate::Client::connect_local_node`].
+    pub(crate) async fn connect_local_node(&self) {
         // The first call that needs the store reports the error.
         if self.topology.local_node().is_none() && self.discovery.nodes().await.is_err() {
             return;

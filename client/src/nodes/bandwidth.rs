@@ -23,7 +23,7 @@ pub(crate) struct TransferLog {
 pub(crate) struct Transfer<'a> {
     log: &'a TransferLog,
     transport: TransportKind,
-    is_from_own_node: bool,
+    is_from_local_node: bool,
     started: Instant,
     /// Bytes of the other transfers that were in flight when this one started.
     ahead_bytes: u64,
@@ -43,13 +43,13 @@ impl TransferLog {
         &self,
         requested_bytes: u64,
         transport: TransportKind,
-        is_from_own_node: bool,
+        is_from_local_node: bool,
     ) -> Transfer<'_> {
         let ahead_bytes = self.in_flight_bytes.fetch_add(requested_bytes, Ordering::Relaxed);
         Transfer {
             log: self,
             transport,
-            is_from_own_node,
+            is_from_local_node,
             started: Instant::now(),
             ahead_bytes,
             requested_bytes,
@@ -91,7 +91,7 @@ impl Drop for Transfer<'_> {
             finished.push_back(router::TransferMeasure {
                 // Both enums number the tiers in the same way.
                 tier: tier as i32,
-                is_local: self.is_from_own_node,
+                is_local: self.is_from_local_node,
                 transport: transport.into(),
                 bytes: progress.bytes,
                 ahead_bytes: self.ahead_bytes,

@@ -43,7 +43,7 @@ pub(super) enum SeedVerdict {
 }
 
 /// The answer of a node to the question which cluster it belongs to.
-pub(super) struct ClusterAnswer {
+pub(super) struct ClusterResponse {
     pub(super) peer: Arc<ControlPeer>,
     pub(super) cluster: ClusterLabel,
     pub(super) is_suspended: bool,
@@ -76,7 +76,7 @@ impl SeedComparison {
     }
 }
 
-impl ClusterAnswer {
+impl ClusterResponse {
     fn to_seed_cluster(&self) -> SeedCluster {
         SeedCluster { address: self.peer.address.clone(), cluster: self.cluster.clone() }
     }
@@ -85,12 +85,12 @@ impl ClusterAnswer {
 /// Asks a node which cluster it belongs to, without a time limit and without changing the node's health. If the call
 /// fails or its answer is invalid, the error is `peer` itself, so that the caller of several nodes knows which one has
 /// failed.
-pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAnswer, Arc<ControlPeer>> {
+pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterResponse, Arc<ControlPeer>> {
     let mut service = DirectoryClient::new(peer.channel.clone());
     let Ok(response) = service.list_nodes(v1::ListNodesRequest::default()).await else { return Err(peer) };
     let listed = response.into_inner();
     match ClusterLabel::from_wire(&listed.cluster_id, &listed.cluster_name) {
-        Some(cluster) => Ok(ClusterAnswer { peer, cluster, is_suspended: listed.is_suspended }),
+        Some(cluster) => Ok(ClusterResponse { peer, cluster, is_suspended: listed.is_suspended }),
         None => Err(peer),
     }
 }
@@ -114,7 +114,7 @@ async fn compare(
 
 /// Asks all seeds for their cluster at once, and returns the answers that arrive in time. After the first answer, the
 /// other seeds get only `others_timeout`. If no seed answers, those whose call is still open are paused.
-async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -> Vec<ClusterAnswer> {
+async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -> Vec<ClusterResponse> {
     let mut until = Instant::now() + CLUSTER_ANSWER_TIMEOUT;
     let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
     let mut silent = seeds.to_vec();
@@ -139,7 +139,7 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -
 
 /// Decides from the answers of the seeds whether they belong to one cluster. `earlier_conflict` is the conflict that the
 /// previous comparison has found, which stands until both of its seeds have answered again.
-fn decide(answers: &[ClusterAnswer], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
+fn decide(answers: &[ClusterResponse], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
     // The silence of a seed does not end a conflict, because the remaining seed may be the wrong one.
     if let Some(conflict) = earlier_conflict {
         let have_both_answered =
@@ -159,7 +159,7 @@ fn decide(answers: &[ClusterAnswer], earlier_conflict: Option<Box<SeedConflict>>
     SeedVerdict::TwoClusters(Box::new(conflict))
 }
 
-fn has_answered(answers: &[ClusterAnswer], seed: &SeedCluster) -> bool {
+fn has_answered(answers: &[ClusterResponse], seed: &SeedCluster) -> bool {
     answers.iter().any(|answer| answer.peer.address == seed.address)
 }
 
@@ -167,8 +167,8 @@ fn has_answered(answers: &[ClusterAnswer], seed: &SeedCluster) -> bool {
 mod tests {
     use super::*;
 
-    fn answer(address: &str, cluster: u8) -> ClusterAnswer {
-        ClusterAnswer {
+    fn answer(address: &str, cluster: u8) -> ClusterResponse {
+        ClusterResponse {
             peer: Arc::new(ControlPeer::new(address, None).expect("a valid address")),
             cluster: ClusterLabel::from_wire(&[cluster; 16], "blue").expect("a valid label"),
             is_suspended: false,
@@ -183,7 +183,7 @@ mod tests {
         let verdict = decide(&[answer("b:1", 2)], Some(conflict.clone()));
         assert!(matches!(verdict, SeedVerdict::TwoClusters(_)), "{verdict:?}");
 
-        let suspended = ClusterAnswer { is_suspended: true, ..answer("b:1", 2) };
+        let suspended = ClusterResponse { is_suspended: true, ..answer("b:1", 2) };
         for second in [answer("b:1", 1), suspended] {
             let verdict = decide(&[second, answer("a:1", 1)], Some(conflict.clone()));
             assert!(

@@ -132,14 +132,14 @@ async fn the_connection_of_a_cancelled_get_serves_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_client_connects_to_its_own_node_ahead_of_a_get_and_again_after_a_break() {
+async fn a_client_connects_to_its_local_node_ahead_of_a_get_and_again_after_a_break() {
     let setup = ProxiedClient::start(TEST_TIMEOUT).await;
-    setup.client.connect_own_node().await;
+    setup.client.connect_local_node().await;
     assert_eq!(setup.proxy.counts().made, 1);
     setup.proxy.cut(0);
     in_time(async {
         while setup.proxy.counts().made == 1 {
-            setup.client.connect_own_node().await;
+            setup.client.connect_local_node().await;
             tokio::task::yield_now().await;
         }
     })

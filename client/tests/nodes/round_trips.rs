@@ -75,7 +75,7 @@ async fn the_end_of_a_chain_overflows_and_returns_if_it_is_refused() {
 }
 
 #[tokio::test]
-async fn a_retention_reaches_the_replicas_or_else_the_own_node() {
+async fn a_retention_reaches_the_replicas_or_else_the_local_node() {
     let (near, far, router, client) = two_nodes().await;
     far.service.store(key(0), payload(0, LEN));
     far.service.fault(key(1), Fault::Fails(BlockStatus::Overloaded));

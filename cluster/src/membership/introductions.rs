@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::ClusterConfig;
 use crate::error::MemberError;
-use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::discovery::{SeedReply, introduce_to};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts};
 use crate::raft::{AddressSource, INTRODUCTION_VALID, Peers};
 
@@ -131,7 +131,7 @@ impl Introductions {
         let mut was_left_behind = false;
         let mut has_leader = false;
         for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
-            let Answer::Node(response) = answer else { continue };
+            let SeedReply::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
             // A recovered cluster has another epoch, so its members would not pass the check below.
             was_left_behind |= response.was_left_behind;
@@ -185,7 +185,7 @@ impl Introductions {
         let request = v1::IntroduceNodeRequest::default();
         let addresses = [record.control_address.clone()];
         for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
-            let Answer::Node(response) = answer else { continue };
+            let SeedReply::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
             let has_own_identity = self.is_in_own_cluster(&node) && node.node_id == record.node_id;
             if has_own_identity && node.boot_id != own_boot_id {

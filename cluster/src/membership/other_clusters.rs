@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 
 use super::introductions::Introductions;
 use crate::config::ClusterConfig;
-use crate::membership::discovery::{Answer, SEED_CALL_INTERVAL, introduce_to};
+use crate::membership::discovery::{SEED_CALL_INTERVAL, SeedReply, introduce_to};
 use crate::node::{ControlState, NodeParts};
 
 /// Longest description of a member that is kept, because its text comes from other nodes (INV-BOUND).
@@ -135,7 +135,7 @@ impl OtherClusters {
 
         let mut expected_addresses = Vec::new();
         for (address, answer) in introduce_to(std::slice::from_ref(seed), &request, tls).await {
-            let Answer::Node(response) = answer else { continue };
+            let SeedReply::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
             self.record_contact(&node, &self.foreign_seed);
             let is_outside_cluster = node.epoch != self.config.epoch.0[..];

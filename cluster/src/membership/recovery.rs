@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 use crate::config::{DataDir, Member};
 use crate::environment::spawn_blocking;
 use crate::error::{RecoverError, StartError};
-use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::discovery::{SeedReply, introduce_to};
 use crate::raft::{Identity, LogPosition, StoredGroups};
 use crate::state::{Control, command};
 
@@ -111,8 +111,8 @@ impl Survivor {
         let mut newer_node_error = None;
         for (address, answer) in introduce_to(&addresses, &request, tls).await {
             let response = match answer {
-                Answer::Node(response) => *response,
-                Answer::Failure(failure) => {
+                SeedReply::Node(response) => *response,
+                SeedReply::Failure(failure) => {
                     // A process that listens but cannot be asked may be a running voter.
                     if accepts_connections(&address).await {
                         return Err(RecoverError::Unclear { address, detail: failure.detail });

@@ -9,7 +9,7 @@ use futures::future::join_all;
 use hearth_proto::v1;
 
 use crate::config::ClusterConfig;
-use crate::membership::discovery::{Answer, introduce_to, resolve};
+use crate::membership::discovery::{SeedReply, introduce_to, resolve};
 use crate::node::{ControlState, NodeParts};
 use crate::state::is_serving;
 
@@ -90,10 +90,10 @@ impl SeedCheck {
         let request = v1::IntroduceNodeRequest::default();
         let answers = introduce_to(&addresses, &request, self.config.tls.as_ref()).await;
         answers.iter().any(|(_, answer)| match answer {
-            Answer::Node(response) => {
+            SeedReply::Node(response) => {
                 response.node.as_ref().is_some_and(|node| node.epoch == self.config.epoch.0[..])
             }
-            Answer::Failure(_) => false,
+            SeedReply::Failure(_) => false,
         })
     }
 

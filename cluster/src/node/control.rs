@@ -13,7 +13,7 @@ use parking_lot::RwLockReadGuard;
 use tokio::sync::watch;
 
 use super::router_choice::choose_router;
-use crate::raft::{ApplyEvents, ControlCopies, LoadedGroup, Members, ReplicatedState};
+use crate::raft::{ApplyEvents, ControlCopies, Members, OpenedGroup, ReplicatedState};
 use crate::state::{Control, State};
 
 /// The newest control state that this node knows.
@@ -21,7 +21,7 @@ use crate::state::{Control, State};
 pub(crate) struct ControlState {
     node: NodeId,
     /// The copy that Raft changes while the control group runs on this node.
-    loaded: LoadedGroup,
+    loaded: OpenedGroup,
     copies: Arc<ControlCopies>,
     events: Arc<ApplyEvents>,
 }
@@ -33,7 +33,7 @@ pub(crate) struct ControlState {
 pub(crate) struct ControlView<'a>(RwLockReadGuard<'a, ReplicatedState>);
 
 impl ControlState {
-    pub(super) fn new(node: NodeId, loaded: LoadedGroup) -> Self {
+    pub(super) fn new(node: NodeId, loaded: OpenedGroup) -> Self {
         let copies = Arc::new(ControlCopies::new(loaded.replicated()));
         Self { node, events: loaded.apply_events(), loaded, copies }
     }
@@ -143,7 +143,7 @@ impl ControlState {
     }
 
     /// The control group as it was loaded from the folder, from which Raft is started.
-    pub(super) fn loaded(&self) -> &LoadedGroup {
+    pub(super) fn loaded(&self) -> &OpenedGroup {
         &self.loaded
     }
 }

@@ -19,7 +19,7 @@ use super::control::ControlState;
 use crate::config::{ClusterConfig, Tuning};
 use crate::environment::spawn_blocking;
 use crate::error::{MemberError, StartError};
-use crate::raft::{Database, Group, Identity, LoadedGroup, LogPosition, Peers, RaftService, WalSync};
+use crate::raft::{Database, Group, Identity, LogPosition, OpenedGroup, Peers, RaftService, WalSync};
 
 /// Pause before the first attempt to restart the groups. Each further pause is twice as long as the previous one,
 /// because the cause, such as a full disk, may last long.
@@ -549,7 +549,7 @@ impl OpenFolder {
 
     /// Loads the control group, and the control state that was relayed to this node. Blocks the thread.
     fn load(node: NodeId, storage: MetadataStorage) -> Result<Self, StartError> {
-        let loaded = LoadedGroup::load(GroupId::CONTROL, node, &storage.database, &storage.sync)?;
+        let loaded = OpenedGroup::load(GroupId::CONTROL, node, &storage.database, &storage.sync)?;
         let control = Arc::new(ControlState::new(node, loaded));
 
         let relayed = match storage.database.relayed_control() {
@@ -590,7 +590,7 @@ async fn start_group(
     tuning: Tuning,
 ) -> Result<Group, StartError> {
     let MetadataStorage { database, sync } = storage.clone();
-    let loaded = run_blocking(move || Ok(LoadedGroup::load(id, node, &database, &sync)?)).await?;
+    let loaded = run_blocking(move || Ok(OpenedGroup::load(id, node, &database, &sync)?)).await?;
     Ok(Group::run(loaded, &storage.database, &storage.sync, node, peers, &tuning).await?)
 }
 

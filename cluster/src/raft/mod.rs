@@ -15,7 +15,7 @@ mod tests;
 mod types;
 
 pub(crate) use group::{
-    ApplyWaitResult, Group, GroupError, LoadedGroup, PendingProposal, ProposalResult, QUORUM_LOST_AFTER,
+    ApplyWaitResult, Group, GroupError, OpenedGroup, PendingProposal, ProposalResult, QUORUM_LOST_AFTER,
     ReadIndexResult, StopReason,
 };
 pub(crate) use log::{Database, Identity, OpenError, WalSync};

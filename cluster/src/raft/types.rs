@@ -52,7 +52,7 @@ pub(crate) struct Reply(pub(crate) v1::Outcome);
 /// The answer has no position in the log. A member accepts all entries of an append or none, so the leader takes the
 /// position from its own request, and a faulty member cannot acknowledge entries that it never received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum AppendAnswer {
+pub(crate) enum AppendResponse {
     Accepted,
     /// The member's log lacks the entry that precedes those of the append.
     Conflict,
@@ -60,7 +60,7 @@ pub(crate) enum AppendAnswer {
     HigherVote(Vote),
 }
 
-impl From<AppendResult<TypeConfig>> for AppendAnswer {
+impl From<AppendResult<TypeConfig>> for AppendResponse {
     fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(_) => Self::Accepted,

@@ -299,7 +299,7 @@ fn a_copy_of_a_node_starts_only_after_the_original_has_stopped() {
 }
 
 #[test]
-fn a_folder_starts_only_its_own_node() {
+fn a_folder_starts_only_its_local_node() {
     let mut members = start_cluster(steady());
     members[1].kill();
     let refused = members[1].try_start(|config| config.cluster_id = ClusterId([1; 16])).unwrap_err();

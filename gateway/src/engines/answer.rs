@@ -51,7 +51,7 @@ const HELD_CHUNKS_MAX: usize = 128;
 /// The chunks of an answer. An answer that is not streamed has one chunk, which is its body.
 ///
 /// Dropping the stream stops the engine's work on the request.
-pub struct AnswerStream {
+pub struct OutputStream {
     request: PendingRequest,
     lines: FramedRead<Pin<Box<dyn AsyncRead + Send>>, LinesCodec>,
     protocol: Protocol,
@@ -70,7 +70,7 @@ pub struct AnswerStream {
     pub embeddings: Vec<u8>,
 }
 
-impl AnswerStream {
+impl OutputStream {
     /// Wraps the successful `response` to the request with this `body`, without reading from it. The `request` counts as
     /// in flight on its engine until the stream is dropped.
     pub(super) fn new(request: PendingRequest, response: Response<Incoming>, body: &EngineBody<'_>) -> Self {

@@ -109,14 +109,14 @@ struct AdapterNames {
 /// The load of one rank of SGLang.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct SglangLoad {
+pub(super) struct SglangUtilization {
     dp_rank: u32,
     num_waiting_reqs: u64,
     num_used_tokens: u64,
     total_prefill_uncached_tokens: u64,
 }
 
-impl SglangLoad {
+impl SglangUtilization {
     /// Returns the rank's token counts as a text. The health check compares two such texts to find out whether the rank
     /// has computed in between.
     pub(super) fn describe_work(&self) -> String {
@@ -188,13 +188,13 @@ impl Engine {
 
     /// Requests the load of each rank of SGLang; `None` if the request fails. The health check reads `/v1/loads`, because
     /// SGLang always serves that path, whereas `/metrics` needs a flag.
-    pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangLoad>> {
+    pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangUtilization>> {
         #[derive(Deserialize)]
-        struct Loads {
-            loads: Vec<SglangLoad>,
+        struct SglangUtilizations {
+            loads: Vec<SglangUtilization>,
         }
         let Ok(Some(text)) = self.get_if_served("/v1/loads").await else { return None };
-        let answer: Loads = serde_json::from_str(&text).ok()?;
+        let answer: SglangUtilizations = serde_json::from_str(&text).ok()?;
         Some(answer.loads)
     }
 }

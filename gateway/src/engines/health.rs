@@ -17,7 +17,7 @@ use axum::http::{Method, StatusCode};
 use serde_json::Map;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::description::SglangLoad;
+use super::description::SglangUtilization;
 use super::{Engine, EngineBody};
 use crate::protocols::{ApiError, ErrorKind, Protocol};
 
@@ -254,7 +254,7 @@ impl Engine {
     async fn work_metrics(&self, limit: Duration) -> Option<String> {
         if self.traits().is_sglang {
             let Ok(Some(loads)) = timeout(limit, self.read_sglang_loads()).await else { return None };
-            return Some(loads.iter().map(SglangLoad::describe_work).collect());
+            return Some(loads.iter().map(SglangUtilization::describe_work).collect());
         }
 
         let Ok(Ok(Some(metrics))) = timeout(limit, self.get_if_served("/metrics")).await else { return None };

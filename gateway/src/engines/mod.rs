@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::protocols::{ApiError, ErrorKind, Protocol};
-pub use answer::AnswerStream;
+pub use answer::OutputStream;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
 use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
@@ -335,7 +335,7 @@ impl Engine {
         self: &Arc<Self>,
         rank_index: Option<usize>,
         mut body: EngineBody<'_>,
-    ) -> Result<AnswerStream, ApiError> {
+    ) -> Result<OutputStream, ApiError> {
         let pending = PendingRequest::new(self, rank_index.unwrap_or(0));
         let path = body.protocol.engine_path();
         let mut request = self.request(Method::POST, path);
@@ -358,7 +358,7 @@ impl Engine {
         if !response.status().is_success() {
             return Err(self.read_refusal(response, path).await);
         }
-        Ok(AnswerStream::new(pending, response, &body))
+        Ok(OutputStream::new(pending, response, &body))
     }
 
     /// Returns `BASE:ADAPTER` if the request is for a LoRA adapter on SGLang. Given only the name of the adapter, SGLang uses

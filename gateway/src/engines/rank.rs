@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hearth_router::queue::RankId;
 use uuid::Uuid;
 
-use super::{AnswerStream, Engine, EngineBody};
+use super::{Engine, EngineBody, OutputStream};
 use crate::protocols::ApiError;
 
 /// Largest number of ended prompts that one request reports. Engines accept 64 hints in a request.
@@ -110,7 +110,7 @@ impl EngineRank {
     ///
     /// # Errors
     /// As [`Engine::generate`].
-    pub async fn generate(&self, body: EngineBody<'_>) -> Result<AnswerStream, ApiError> {
+    pub async fn generate(&self, body: EngineBody<'_>) -> Result<OutputStream, ApiError> {
         let rank_count = self.engine.rank_count();
         // The index wraps around, because the engine may have restarted with fewer ranks.
         let rank_index = if rank_count > 1 { Some(self.index % rank_count) } else { None };

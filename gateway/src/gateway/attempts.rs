@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 
 use super::wait::WaitClock;
 use super::{EngineRequest, EventWriter, record_stage};
-use crate::engines::{AnswerStream, Engine, ProbeOutcome};
+use crate::engines::{Engine, OutputStream, ProbeOutcome};
 use crate::fleet::ServedModel;
-use crate::placement::{EngineFilter, PlacedRequest, Prefill, Turn};
+use crate::placement::{EngineFilter, PlacedRequest, Prefill, QueueSlot};
 use crate::protocols::{Answer, ApiError, ErrorKind};
 use crate::tenants::UnfinishedUsage;
 
@@ -34,11 +34,11 @@ const _: () = assert!(
 );
 
 /// An answer whose first chunk has arrived.
-pub(super) struct StartedAnswer {
-    pub(super) turn: Turn,
+pub(super) struct StartedOutput {
+    pub(super) turn: QueueSlot,
     pub(super) placed: PlacedRequest,
     pub(super) usage: UnfinishedUsage,
-    pub(super) stream: AnswerStream,
+    pub(super) stream: OutputStream,
     /// The first chunk; `None` if the answer is empty.
     pub(super) first: Option<Value>,
 }
@@ -49,7 +49,7 @@ pub(super) struct Attempts {
     /// The engines that may still get the request.
     filter: EngineFilter,
     /// The place in the queue. A request has none while no engine can take it, so that it delays no other request.
-    turn: Option<Turn>,
+    turn: Option<QueueSlot>,
     /// The registration of the prompt, until its first token.
     prefill: Option<Prefill>,
     /// The tenant's tokens for the next attempt, if the request has waited for them.
@@ -86,7 +86,7 @@ impl Attempts {
         clock: &mut WaitClock<'_>,
         answer: &Answer,
         mut writer: Option<&mut EventWriter>,
-    ) -> Result<StartedAnswer, ApiError> {
+    ) -> Result<StartedOutput, ApiError> {
         loop {
             let placed = self.wait_for_rank(prepared, clock, answer, writer.as_deref_mut()).await;
             let placed = placed.map_err(|error| self.end_wait(error))?;
@@ -239,7 +239,7 @@ impl Attempts {
         placed: PlacedRequest,
         tokens: usize,
         wait_max: Duration,
-    ) -> Result<StartedAnswer, ApiError> {
+    ) -> Result<StartedOutput, ApiError> {
         let Self { served, filter, prefill, turn, reserved_usage, .. } = self;
         let queued = turn.as_ref().expect("a placed request has a turn");
         tracing::Span::current().record("hearth.engine", &placed.rank.engine.name);
@@ -294,7 +294,7 @@ impl Attempts {
             None => served.placement.record_turn(&placed),
         }
         let turn = self.turn.take().expect("a placed request has a turn");
-        Ok(StartedAnswer { turn, placed, usage, stream, first })
+        Ok(StartedOutput { turn, placed, usage, stream, first })
     }
 
     /// Decides whether and where the request is sent again after an `engine` has returned an `error`. Depending on the

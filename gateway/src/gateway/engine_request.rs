@@ -9,7 +9,7 @@ use super::block_hints::{BlockHints, HintedRequest};
 use super::omitted_media::{OmittedMedia, count_results_with_media};
 use super::prediction::{Predictor, Prompt};
 use super::{Policy, PriorityOrder};
-use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
+use crate::engines::{Engine, EngineBody, EngineRank, OutputStream};
 use crate::fleet::ServedModel;
 use crate::memory::Provenance;
 use crate::placement::{PlacedRequest, PlacementRequest};
@@ -52,7 +52,7 @@ pub struct EngineRequest {
 
 /// What happens to the client's limit of the length of an answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum AnswerLimit {
+enum OutputLimit {
     /// The request has no limit, or no conversation. The gateway changes nothing.
     LeftToEngine,
     /// The engine receives the limit, which is removed if the engine reports a full context window.
@@ -94,14 +94,14 @@ impl EngineRequest {
     pub(super) async fn begin(
         &mut self,
         placed: &PlacedRequest,
-    ) -> Result<(AnswerStream, Option<Value>), ApiError> {
+    ) -> Result<(OutputStream, Option<Value>), ApiError> {
         let rank = &placed.rank;
         let ended_prompts = rank.take_ended_prompts();
         let window = rank.engine.context_tokens(&self.served.base);
         let mut limit = self.answer_limit(window);
         loop {
             let mut body = self.body(&rank.engine, &ended_prompts);
-            if limit == AnswerLimit::Removed {
+            if limit == OutputLimit::Removed {
                 GenerateRequest::remove_max_tokens(&mut body.fields);
             }
             // The router cannot find the blocks of an inexact prompt, such as one with an image, in any events.
@@ -114,7 +114,7 @@ impl EngineRequest {
             };
 
             match error.kind {
-                ErrorKind::ContextFull if limit == AnswerLimit::Sent => limit = AnswerLimit::Removed,
+                ErrorKind::ContextFull if limit == OutputLimit::Sent => limit = OutputLimit::Removed,
                 ErrorKind::ContextFull => return Err(self.context_error(error, window)),
                 ErrorKind::InvalidRequest if self.is_effort_refused(&error) => self.use_low_effort(),
                 ErrorKind::InvalidRequest => {
@@ -130,14 +130,14 @@ impl EngineRequest {
 
     /// Decides whether an engine receives the client's `max_tokens`. `window` is the engine's context window in tokens. A
     /// limit that fills the whole window is removed in advance, because it leaves no space for the prompt.
-    fn answer_limit(&self, window: Option<usize>) -> AnswerLimit {
+    fn answer_limit(&self, window: Option<usize>) -> OutputLimit {
         if !self.request.protocol.has_conversation() {
-            return AnswerLimit::LeftToEngine;
+            return OutputLimit::LeftToEngine;
         }
-        let Some(max_tokens) = self.request.max_tokens() else { return AnswerLimit::LeftToEngine };
+        let Some(max_tokens) = self.request.max_tokens() else { return OutputLimit::LeftToEngine };
         match window {
-            Some(window) if max_tokens >= window as u64 => AnswerLimit::Removed,
-            _ => AnswerLimit::Sent,
+            Some(window) if max_tokens >= window as u64 => OutputLimit::Removed,
+            _ => OutputLimit::Sent,
         }
     }
 
@@ -387,7 +387,7 @@ async fn begin_answer(
     rank: &EngineRank,
     body: EngineBody<'_>,
     tenant: &Tenant,
-) -> Result<(AnswerStream, Option<Value>), ApiError> {
+) -> Result<(OutputStream, Option<Value>), ApiError> {
     let mut stream = rank.generate(body).await?;
     stream.memory = Some(tenant.open_reservation());
     let first = stream.first().await?;

@@ -23,13 +23,13 @@ use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::engines::{AnswerStream, EngineRank};
+use crate::engines::{EngineRank, OutputStream};
 use crate::fleet::{Fleet, ServedModel};
 use crate::protocols::chat::empty_completion;
 use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason, Usage};
 use crate::tenants::{RetentionBudgets, Tenant, UnfinishedUsage};
 pub use access_log::{AccessDetails, AccessRecord};
-use attempts::{Attempts, StartedAnswer};
+use attempts::{Attempts, StartedOutput};
 pub use engine_request::EngineRequest;
 pub use event_writer::EventWriter;
 pub use omitted_media::OmittedMedia;
@@ -222,7 +222,7 @@ impl Gateway {
     ) -> Result<Vec<u8>, ApiError> {
         let began = Instant::now();
         let starting = Attempts::new(prepared).start(prepared, clock, answer, writer.as_deref_mut());
-        let StartedAnswer { turn, placed, mut usage, mut stream, first } = Box::pin(starting).await?;
+        let StartedOutput { turn, placed, mut usage, mut stream, first } = Box::pin(starting).await?;
         let first_token_s = began.elapsed().as_secs_f64();
         let rank = placed.rank.clone();
         record.details().engine = Some(rank.engine.name.clone());
@@ -326,7 +326,7 @@ struct EngineOutput {
 async fn relay_chunks(
     prepared: &EngineRequest,
     first: Option<Value>,
-    stream: &mut AnswerStream,
+    stream: &mut OutputStream,
     answer: &mut Answer,
     usage: &mut UnfinishedUsage,
     mut writer: Option<&mut EventWriter>,

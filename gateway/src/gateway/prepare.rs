@@ -40,7 +40,7 @@ struct RestoredRequest {
 }
 
 /// A request that is recorded in its session, and whose prompt waits to be tokenized.
-struct BegunTurn {
+struct StartedTurn {
     /// The request without its prompt and its hints.
     prepared: EngineRequest,
     rendered: RenderedPrompt,
@@ -89,7 +89,7 @@ impl Gateway {
         let gateway = Arc::clone(self);
         let turn = tenant.queue_preparation(render_bytes);
         let begin = move || Self::begin_turn(gateway.read_request(protocol, body, &headers, tenant)?);
-        let BegunTurn { prepared, rendered, render_time } = turn.run(begin).await?;
+        let StartedTurn { prepared, rendered, render_time } = turn.run(begin).await?;
 
         let gateway = Arc::clone(self);
         let tenant = Arc::clone(&prepared.tenant);
@@ -172,7 +172,7 @@ impl Gateway {
     }
 
     /// Admits the choices of a request, records the request in its session, and renders its prompt.
-    fn begin_turn(restored: RestoredRequest) -> Result<BegunTurn, ApiError> {
+    fn begin_turn(restored: RestoredRequest) -> Result<StartedTurn, ApiError> {
         let began = Instant::now();
         let RestoredRequest { mut request, served, tenant, policy, memory, provenance } = restored;
         let choice_tokens_max =
@@ -216,7 +216,7 @@ impl Gateway {
             choice_tokens_max,
         };
         let rendered = prepared.predictor().render(prepared.turn.findings().source);
-        Ok(BegunTurn { prepared, rendered, render_time: began.elapsed() })
+        Ok(StartedTurn { prepared, rendered, render_time: began.elapsed() })
     }
 
     /// Completes a request with the tokens of its `rendered` prompt, and with its hints.

@@ -8,7 +8,7 @@ mod requests;
 use std::sync::Arc;
 
 pub use erasure::{ErasureRules, Provenance, SharedErasureRules};
-pub use preparation::{JOB_BYTES, PreparationBudget, PreparationTurn, run_blocking};
+pub use preparation::{JOB_BYTES, PreparationBudget, PreparationPermit, run_blocking};
 pub use prompt_cache::{CachedPrompt, PromptCache};
 pub use requests::{MemoryReservation, RequestPool};
 

@@ -30,7 +30,7 @@ pub struct PreparationBudget {
 }
 
 /// The place of a job in the line, and then its bytes. Dropping it lets the next jobs start.
-pub struct PreparationTurn {
+pub struct PreparationPermit {
     state: Arc<Mutex<BudgetState>>,
     ticket: JobTicket,
     started: oneshot::Receiver<()>,
@@ -103,7 +103,7 @@ impl PreparationBudget {
     }
 
     /// Queues a job that needs `size_bytes` of memory. It may start immediately.
-    pub fn enter(&self, tenant: &str, weight: f64, size_bytes: usize) -> PreparationTurn {
+    pub fn enter(&self, tenant: &str, weight: f64, size_bytes: usize) -> PreparationPermit {
         let mut state = self.state.lock();
         let size_bytes = size_bytes.saturating_add(JOB_BYTES).min(state.oldest.capacity_bytes);
         state.last_ticket.0 += 1;
@@ -116,7 +116,7 @@ impl PreparationBudget {
         let (sender, started) = oneshot::channel();
         state.jobs.insert(ticket, Job { tenant, weight, size_bytes, stage: JobStage::Waiting(sender) });
         state.start_jobs();
-        PreparationTurn { state: Arc::clone(&self.state), ticket, started }
+        PreparationPermit { state: Arc::clone(&self.state), ticket, started }
     }
 
     /// Returns the number of jobs that have not started.
@@ -125,7 +125,7 @@ impl PreparationBudget {
     }
 }
 
-impl PreparationTurn {
+impl PreparationPermit {
     /// Whether the job has its bytes.
     pub fn is_started(&self) -> bool {
         matches!(self.state.lock().jobs[&self.ticket].stage, JobStage::Running(_))
@@ -148,7 +148,7 @@ impl PreparationTurn {
     }
 }
 
-impl Drop for PreparationTurn {
+impl Drop for PreparationPermit {
     fn drop(&mut self) {
         let mut state = self.state.lock();
         let job = state.jobs.remove(&self.ticket).expect("a job is removed only by its turn");
@@ -260,11 +260,11 @@ mod tests {
     /// The memory in which a document of 131,000 tokens is tokenized.
     const DOCUMENT_BYTES: usize = 75 * MIB;
 
-    fn count_started(turns: &[PreparationTurn]) -> usize {
+    fn count_started(turns: &[PreparationPermit]) -> usize {
         turns.iter().filter(|turn| turn.is_started()).count()
     }
 
-    fn enter_many(budget: &PreparationBudget, count: usize, size_bytes: usize) -> Vec<PreparationTurn> {
+    fn enter_many(budget: &PreparationBudget, count: usize, size_bytes: usize) -> Vec<PreparationPermit> {
         (0..count).map(|_| budget.enter("a", 1.0, size_bytes)).collect()
     }
 

@@ -9,7 +9,8 @@ use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint};
 
 use super::last_turns::LastTurn;
 use super::{
-    EngineFilter, Placement, PlacementRequest, Turn, are_available, find_rank, is_on_candidate, rank_by_name,
+    EngineFilter, Placement, PlacementRequest, QueueSlot, are_available, find_rank, is_on_candidate,
+    rank_by_name,
 };
 use crate::engines::SpeculationPermit;
 use crate::tenants::Tenant;
@@ -80,7 +81,7 @@ impl Placement {
         tenant: &Tenant,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
-    ) -> Option<(SpeculationPermit, Turn)> {
+    ) -> Option<(SpeculationPermit, QueueSlot)> {
         let engines = self.engines();
         let usable: Vec<_> =
             engines.iter().filter(|engine| engine.is_available() && filter.allows(engine)).collect();
@@ -96,7 +97,7 @@ impl Placement {
         }
         let permit = rank.try_speculate()?;
         // The turn starts only within the tenant's limits. It is charged no tokens, so that it holds no request back.
-        let turn = self.enter(tenant, request, filter).ok().filter(Turn::is_started)?;
+        let turn = self.enter(tenant, request, filter).ok().filter(QueueSlot::is_started)?;
         turn.place(rank.id(), 0);
         self.expect_next_turn_on(request, rank);
         Some((permit, turn))

@@ -28,8 +28,8 @@ pub use filter::EngineFilter;
 use last_turns::{LastTurn, LastTurns, TurnKeys};
 use prefills::{PLAN_TIME, PLAN_TIME_PER_TOKEN, PrefillPlan, Prefills};
 pub use prefills::{Prefill, SharedPrefix};
+pub use queue::QueueSlot;
 use queue::SharedQueue;
-pub use queue::Turn;
 use reservation::Reservation;
 pub use waiting::RankSettings;
 use waiting::WaitingCalls;
@@ -252,7 +252,7 @@ impl Placement {
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
         prefill: &Prefill,
-        turn: &Turn,
+        turn: &QueueSlot,
     ) -> Option<PlacedRequest> {
         let engines = self.engines();
         let mut candidates = self.find_candidates(&engines, request, filter);

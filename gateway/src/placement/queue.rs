@@ -18,7 +18,7 @@ pub(super) struct SharedQueue {
 }
 
 /// The place of a request in the queue, and then its permission to run. Dropping it lets the next request start.
-pub struct Turn {
+pub struct QueueSlot {
     queue: SharedQueue,
     ticket: Ticket,
     is_started: watch::Sender<bool>,
@@ -26,7 +26,7 @@ pub struct Turn {
 
 struct QueueState {
     requests: RequestQueue<Precedence>,
-    /// The other end of each [`Turn::is_started`].
+    /// The other end of each [`QueueSlot::is_started`].
     starts: HashMap<Ticket, watch::Sender<bool>>,
     created_at: Instant,
 }
@@ -45,7 +45,7 @@ impl SharedQueue {
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: too many requests wait.
-    pub(super) fn enter(&self, request: QueuedRequest<Precedence>) -> Result<Turn, ApiError> {
+    pub(super) fn enter(&self, request: QueuedRequest<Precedence>) -> Result<QueueSlot, ApiError> {
         let mut state = self.state.lock();
         let added = state.requests.add(request);
         let ticket =
@@ -53,7 +53,7 @@ impl SharedQueue {
         let is_started = watch::Sender::new(false);
         state.starts.insert(ticket, is_started.clone());
         state.start_requests();
-        Ok(Turn { queue: self.clone(), ticket, is_started })
+        Ok(QueueSlot { queue: self.clone(), ticket, is_started })
     }
 
     pub(super) fn read<T>(&self, read: impl FnOnce(&RequestQueue<Precedence>) -> T) -> T {
@@ -81,7 +81,7 @@ impl QueueState {
     }
 }
 
-impl Turn {
+impl QueueSlot {
     /// Whether the request may run.
     pub fn is_started(&self) -> bool {
         *self.is_started.borrow()
@@ -169,7 +169,7 @@ impl Turn {
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueueSlot {
     fn drop(&mut self) {
         let mut state = self.queue.state.lock();
         let now_ms = state.now_ms();

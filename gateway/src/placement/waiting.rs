@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::candidates::{are_available, prefer_capacity};
-use super::{EngineFilter, PlacedRequest, Placement, PlacementRequest, Turn};
+use super::{EngineFilter, PlacedRequest, Placement, PlacementRequest, QueueSlot};
 use crate::engines::{Engine, EngineRank};
 use crate::protocols::ApiError;
 use crate::protocols::hints::Precedence;
@@ -106,7 +106,7 @@ impl Placement {
         tenant: &Tenant,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
-    ) -> Result<Turn, ApiError> {
+    ) -> Result<QueueSlot, ApiError> {
         let new_tokens = u32::try_from(self.guess_uncached_tokens(request)).unwrap_or(u32::MAX);
         let mut queued = QueuedRequest {
             tenant: tenant.name.as_str().into(),
@@ -126,7 +126,12 @@ impl Placement {
 
     /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
     /// tokens, and keeps its stored blocks. A suspended request returns to the line, and so does one that has lost its blocks.
-    pub async fn wait_for_turn(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
+    pub async fn wait_for_turn(
+        &self,
+        turn: &QueueSlot,
+        request: &PlacementRequest<'_>,
+        filter: &EngineFilter,
+    ) {
         // A prompt that only seems too long may be computed after all, and must not overtake other tenants.
         if self.is_too_long(request) {
             turn.start_without_budget();
@@ -144,7 +149,7 @@ impl Placement {
         }
     }
 
-    async fn wait_in_line(&self, turn: &Turn, request: &PlacementRequest<'_>, filter: &EngineFilter) {
+    async fn wait_in_line(&self, turn: &QueueSlot, request: &PlacementRequest<'_>, filter: &EngineFilter) {
         let engines = self.suitable_engines(request, filter);
         turn.set_engines(engines.clone());
         turn.resume();
@@ -194,7 +199,7 @@ impl Placement {
     /// Updates the `engines` of a waiting request, because engines come and go. Returns when none is usable.
     async fn follow_engines(
         &self,
-        turn: &Turn,
+        turn: &QueueSlot,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
         mut engines: EngineNames,
@@ -212,7 +217,7 @@ impl Placement {
     /// Replaces the guess of a request's uncached tokens by the result of a dry run, if the router responds.
     async fn estimate_uncached_tokens(
         &self,
-        turn: &Turn,
+        turn: &QueueSlot,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
     ) {
@@ -228,7 +233,7 @@ impl Placement {
     /// that are computed because their drives are busy do not show an eviction.
     async fn find_unstored_tokens(
         &self,
-        turn: &Turn,
+        turn: &QueueSlot,
         request: &PlacementRequest<'_>,
         filter: &EngineFilter,
     ) -> Option<u32> {
@@ -274,7 +279,7 @@ impl Placement {
     }
 
     /// Brings the stored blocks of a prompt into the memory of their nodes shortly before its turn.
-    async fn prefetch_blocks(&self, turn: &Turn, request: &PlacementRequest<'_>) {
+    async fn prefetch_blocks(&self, turn: &QueueSlot, request: &PlacementRequest<'_>) {
         sleep(CHECK_INTERVAL).await;
         while !turn.is_among_next(PREFETCHED_REQUESTS) {
             sleep(CHECK_INTERVAL).await;

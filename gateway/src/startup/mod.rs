@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig};
-use hearth_daemon::http::{HttpServer, OwnHosts, ServedProtocol};
+use hearth_daemon::http::{AllowedHosts, HttpServer, ServedProtocol};
 use hearth_daemon::open_files::raise_open_file_limit;
 use hearth_daemon::settings::SettingSources;
 use hearth_daemon::telemetry::{self, Telemetry};
@@ -83,7 +83,7 @@ async fn run() -> anyhow::Result<()> {
 
     let listen = settings.listen;
     let memory_bytes = settings.memory;
-    let own_hosts = OwnHosts::new(settings.http_hosts.concat());
+    let own_hosts = AllowedHosts::new(settings.http_hosts.concat());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let (gateway, _tasks) = start(settings)?;
     let uses_tls = gateway.policy().certificate.is_some();

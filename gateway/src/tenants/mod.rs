@@ -19,7 +19,7 @@ use hearth_text::{list, path};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer};
 
-use crate::memory::{GatewayMemory, MemoryReservation, PreparationTurn};
+use crate::memory::{GatewayMemory, MemoryReservation, PreparationPermit};
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
@@ -324,7 +324,7 @@ impl Tenant {
     }
 
     /// Queues a job that needs `size_bytes` of memory to parse, render or tokenize a prompt.
-    pub fn queue_preparation(&self, size_bytes: usize) -> PreparationTurn {
+    pub fn queue_preparation(&self, size_bytes: usize) -> PreparationPermit {
         self.gateway_memory.preparation.enter(&self.name, self.settings.weight_or_default(), size_bytes)
     }
 

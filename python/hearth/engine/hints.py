@@ -120,7 +120,7 @@ class Hint:
 
 @dataclass(frozen=True)
 class SparseBlocks:
-    """Describes a kind of blocks that exists for few of a request's keys, such as checkpoints."""
+    """Describes a kind of blocks that exists for few of a request's keys, such as snapshots."""
 
     first_parts: AdapterClient
     """The client for the first part of these blocks, which finds out which of them are stored."""

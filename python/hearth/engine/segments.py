@@ -7,7 +7,7 @@ from math import gcd
 SEGMENT_TOKENS = 256
 """Usual length of a segment. A prompt that branches from another one loses half a segment on average."""
 SEGMENT_BYTES_MAX = 32 << 20
-"""Limit of one part of a segment or a checkpoint, unless it cannot be divided. Larger parts would save little more metadata."""
+"""Limit of one part of a segment or a snapshot, unless it cannot be divided. Larger parts would save little more metadata."""
 
 
 @dataclass(frozen=True)

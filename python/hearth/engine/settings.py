@@ -109,7 +109,7 @@ class DeviceSettings(EngineSettings):
 
     staging_bytes: int = 4 << 30
     """Limit of each worker's staging memory for blocks in flight, which is allocated at the start of the engine. Loads take
-    at most 512 MiB. Saves take half, which must hold a segment and a checkpoint: 1.5 GiB for Olmo 3 on one GPU."""
+    at most 512 MiB. Saves take half, which must hold a segment and a snapshot: 1.5 GiB for Olmo 3 on one GPU."""
     gpu_transport: str = "auto"
     """`auto` uses the GPU transport if the self-test passes at the start, and else the portable path. `portable` always
     lets a CPU and PyTorch copy the blocks."""

@@ -95,7 +95,7 @@ VLLM_ROUTED_EXPERTS = Entry(
         Name(f"{_AUX_OUTPUT}.max_cache_hit", "since 0.36", only_with=f"{_AUX_OUTPUT}.cap_external_hit"),
     ),
 )
-VLLM_CHECKPOINTS = Entry(
+VLLM_SNAPSHOTS = Entry(
     Reason.PROMISED_REUSE,
     "vLLM keeps windows and states where the connector saves a checkpoint, and the connector finds their pages.",
     names=(

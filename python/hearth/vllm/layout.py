@@ -29,7 +29,7 @@ from ..engine.reports.causes import EngineProblem
 from ..engine.reports.compatibility import format_traits
 from ..engine.reports.layouts import EngineLayout, PrefixHashing
 from ..engine.reports.reporter import EngineReporter
-from ..engine.reports.state import EngineLoad
+from ..engine.reports.state import EngineUtilization
 from ..engine.segments import Window
 from ..engine.weights import without_file_keys
 from ..layout import Layout
@@ -318,7 +318,7 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
     scheduler = creating_scheduler()
     scheduler_reference = weakref.ref(scheduler) if scheduler is not None else lambda: None
 
-    def read_load() -> EngineLoad | None:
+    def read_load() -> EngineUtilization | None:
         return load_of(scheduler_reference(), event_block_tokens(config) or config.cache_config.block_size)
 
     model, *aliases = served_names(config)

@@ -127,7 +127,7 @@ impl JobExecutor {
                     let options = GetOptions { timeout: Some(time_until(until)), ..options };
                     self.breaker
                         .client()
-                        .fetch_to_own_node(&mut lookup, block_bytes, ticket.fetch_stall_timeout(), options)
+                        .fetch_to_local_node(&mut lookup, block_bytes, ticket.fetch_stall_timeout(), options)
                         .await;
                 }
                 self.get_located(&lookup, job, options, until).await;

@@ -102,7 +102,7 @@ async fn report_periodically(executor: Weak<JobExecutor>, worker: router::Report
         if !executor.breaker.admits() {
             continue;
         }
-        executor.breaker.client().connect_own_node().await;
+        executor.breaker.client().connect_local_node().await;
         let routing = executor.breaker.client().routing();
         if let Err(error) = routing.report_bandwidth(worker.clone(), None).await {
             tracing::debug!(%error, "cannot report the load throughput to a router");

@@ -10,11 +10,11 @@ import pytest
 from hearth.vllm.connector.geometry import BlockGeometry, LayerGroups
 from hearth.vllm.connector.scheduling.machines import load_actions as actions
 from hearth.vllm.connector.scheduling.machines import load_states as states
-from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointPlaces, CheckpointQueue
-from hearth.vllm.connector.scheduling.machines.load_actions import COMPUTE, WAIT, Answer, ClaimResult, LookupResult, Need
+from hearth.vllm.connector.scheduling.machines.load_actions import COMPUTE, WAIT, ClaimResult, LookupResult, Need, ReportMatch
 from hearth.vllm.connector.scheduling.machines.load_cost import LoadCost
 from hearth.vllm.connector.scheduling.machines.load_machine import LoadMachine, LoadRules
 from hearth.vllm.connector.scheduling.machines.save_machine import Preempted, SaveMachine, Saving, Waiting
+from hearth.vllm.connector.scheduling.machines.snapshots import SnapshotPositions, SnapshotQueue
 from hearth.vllm.connector.scheduling.machines.steps import EngineSteps
 from hearth.vllm.connector.scheduling.machines.stored_prompt import StoredPrompt
 
@@ -23,12 +23,12 @@ NEED = Need(first=0, last=4 * SEGMENT, may_claim=True)
 WAIT_FOR_PAGES_SECONDS = 1
 
 
-def found(stored_segments: int, checkpoint: int = 0, *, has_states: bool = False) -> LookupResult:
+def found(stored_segments: int, snapshot: int = 0, *, has_states: bool = False) -> LookupResult:
     """Returns the result of a lookup for `NEED`."""
     groups = LayerGroups([0], windows={}, states=[1] if has_states else [], page_tokens={0: 16, 1: 16}, draft_windows=[])
-    places = CheckpointPlaces(BlockGeometry(16, 16, 16, SEGMENT), groups, dropped_tokens=0, interval_tokens=SEGMENT)
+    places = SnapshotPositions(BlockGeometry(16, 16, 16, SEGMENT), groups, dropped_tokens=0, interval_tokens=SEGMENT)
     statuses = ["host"] * stored_segments + ["not_stored"] * (4 - stored_segments)
-    ends = [checkpoint] if checkpoint else []
+    ends = [snapshot] if snapshot else []
     stored = StoredPrompt(NEED.first, NEED.last, places, statuses, ends, ["host"] * len(ends), has_further_parts=has_states)
     return LookupResult(stored, own_end=0)
 
@@ -60,11 +60,11 @@ def test_a_request_looks_up_claims_and_loads(load: LoadMachine):
     assert load.ask(NEED, 0) == actions.PollLookup()
     assert load.record_lookup(NEED, found(2), 0) == actions.StartSecondRound(range(528, 768, 16))
     claim = actions.Claim(stored_end=512, loadable_end=592, last=NEED.last)
-    assert load.record_lookup(NEED, found(2, checkpoint=592), 0) == claim
+    assert load.record_lookup(NEED, found(2, snapshot=592), 0) == claim
     assert load.record_claim(NEED, None, 0) == WAIT
     assert load.ask(NEED, 0) == claim
     assert load.record_claim(NEED, ClaimResult(512, 0, load_by=inf), 0) == actions.CheckObstacles(592)
-    assert load.record_obstacles(NEED, 0, has_other_load=False, has_pages=True) == Answer(592)
+    assert load.record_obstacles(NEED, 0, has_other_load=False, has_pages=True) == ReportMatch(592)
     assert load.start_load(592, []).tier == "host"
     load.finish_load(1, has_failed=False)
     load.record_pages()
@@ -99,12 +99,12 @@ def test_after_a_late_second_round_only_a_model_without_states_loads(load: LoadM
     make_lookups_slow(load)
     need = NEED._replace(may_claim=False)
     load.ask(need, 9)
-    load.record_lookup(need, found(2, checkpoint=400 if has_states else 0, has_states=has_states), 9)
-    assert isinstance(load.state, states.LookingUpCheckpoints)
+    load.record_lookup(need, found(2, snapshot=400 if has_states else 0, has_states=has_states), 9)
+    assert isinstance(load.state, states.LookingUpSnapshots)
     assert load.record_lookup(need, None, 10) == action
 
 
-def test_segments_far_beyond_the_last_checkpoint_are_a_branch(load: LoadMachine):
+def test_segments_far_beyond_the_last_snapshot_are_a_branch(load: LoadMachine):
     load.ask(NEED, 0)
     load.record_lookup(NEED, found(3, has_states=True), 0)
     assert load.summary.branch == 3 * SEGMENT
@@ -150,27 +150,27 @@ def test_new_weights_discard_a_choice_but_not_a_load_and_a_reset_forgives_a_fail
     decide(load)
 
 
-def test_a_request_saves_each_segment_and_checkpoint_once():
+def test_a_request_saves_each_segment_and_snapshot_once():
     save = SaveMachine()
-    save.start(300, CheckpointQueue(300, [900]), SEGMENT)
+    save.start(300, SnapshotQueue(300, [900]), SEGMENT)
     assert (save.take_due(500, 0), save.next_due) == (([], []), 512)
     assert (save.take_due(800, 0), save.next_due) == (([(1, 3)], []), 900)
     assert save.take_due(1_000, 0) == ([], [900])
     save.record_waiting(is_stale=False, is_early=False)
     assert isinstance(save.state, Preempted)
-    save.start(0, CheckpointQueue(0, []), SEGMENT)
+    save.start(0, SnapshotQueue(0, []), SEGMENT)
     assert save.take_due(1_100, 0) == ([(3, 4)], [])
 
 
 def test_a_stale_request_saves_nothing_until_it_waits_for_a_clean_cache():
     save = SaveMachine()
-    save.start(0, CheckpointQueue(0, []), SEGMENT)
+    save.start(0, SnapshotQueue(0, []), SEGMENT)
     assert save.put_back(0, 1)
     save.make_stale()
     save.interrupt()
     assert save.is_stale and not save.skipped and not save.put_back(0, 1)
     with pytest.raises(AssertionError):
-        save.start(0, CheckpointQueue(0, []), SEGMENT)
+        save.start(0, SnapshotQueue(0, []), SEGMENT)
     save.record_waiting(is_stale=False, is_early=False)
     assert save.state == Waiting()
 
@@ -181,7 +181,7 @@ def test_every_computed_segment_is_saved_despite_skips_and_preemptions(seed: int
     prompt_tokens = 40 * SEGMENT
     while computed < prompt_tokens or save.skipped:
         if not isinstance(save.state, Saving):
-            save.start(computed, CheckpointQueue(computed, []), SEGMENT)
+            save.start(computed, SnapshotQueue(computed, []), SEGMENT)
         computed = min(prompt_tokens, computed + rng.randrange(2_000))
         for first, end in save.take_due(computed, retried_segments_max=rng.randrange(8)).segment_runs:
             assert end * SEGMENT <= computed

@@ -75,8 +75,8 @@ pub use nvme::drive::DriveFault;
 pub use nvme::format::codec::Compression;
 pub use nvme::slab_register::FormerSlab;
 pub use store::{
-    BlockCopy, EraseError, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta, PutOrigin, PutOutcome,
-    RankedBlock, RecoveryReport, RepeatedPut, Scrub, SlabConfig, Store, StoreConfig, Tiers,
+    AgedBlock, BlockCopy, EraseError, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta, PutOrigin,
+    PutOutcome, RecoveryReport, RepeatedPut, Scrub, SlabConfig, Store, StoreConfig, Tiers,
 };
 pub use tiers::RemoteReplicas;
 pub use tiers::deltas::DeltaStatus;

@@ -69,7 +69,7 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
         expect(page.locator(f"#tokens-{source} .figure")).to_have_text(f"{tokens:,} tokens")
     expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3\.0 s estimated.*87\.5%"))
     expect(cells(page, "causes", "All models").nth(1)).to_have_text("200 20.0%")
-    expect(page.locator("#causes li", has_text="Stored but unusable")).to_contain_text("checkpoint")
+    expect(page.locator("#causes li", has_text="Stored but unusable")).to_contain_text("snapshot")
     # An engine counts as running only shortly after a report.
     row = [re.compile("[01]"), "87.5%", "1,000 25.0%", "2,500 62.5%", "500 12.5%", "1.5 s"]
     expect(cells(page, "models", "llama")).to_have_text(row)

@@ -24,13 +24,13 @@ const BLOCK: usize = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Clients of every node, which put and get blocks until [`Self::end`].
-struct Load {
+struct Workload {
     stop: Arc<AtomicBool>,
     rounds: Arc<AtomicU64>,
     clients: JoinSet<()>,
 }
 
-impl Load {
+impl Workload {
     async fn start(cluster: &TestCluster) -> Self {
         let (stop, rounds) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let mut clients = JoinSet::new();
@@ -79,7 +79,7 @@ async fn put_and_get(client: &Client, seed: u64) {
 async fn stop_repeatedly(nodes: usize, rounds: usize) {
     let mut cluster = start_nodes(nodes).await;
     for round in 0..rounds {
-        let load = Load::start(&cluster).await;
+        let load = Workload::start(&cluster).await;
         load.wait_busy().await;
         let node = &mut cluster.nodes[round % nodes];
         let status = node.stop(TIMEOUT).await.expect("a stop is bounded");

@@ -72,14 +72,14 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_finds_other_replicas_after_its_own_node_has_died() {
+async fn a_load_finds_other_replicas_after_its_local_node_has_died() {
     let mut cluster = start_with_storage_nodes().await;
     let reader = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(5, 4);
     cluster.put_on(3, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
-    let own_node = PrefetchTarget { node: Some(NodeId(5)), ..PrefetchTarget::default() };
+    let local_node = PrefetchTarget { node: Some(NodeId(5)), ..PrefetchTarget::default() };
     wait_visible(&reader, &prompt).await;
-    let results = reader.prefetch(&prompt, own_node, None).await.expect("a valid prefetch");
+    let results = reader.prefetch(&prompt, local_node, None).await.expect("a valid prefetch");
     assert_eq!(results, [PrefetchResult::Ready; 4], "the local node has a second replica");
     let locations = reader.locate_load(prompt.keys(), None).await;
 

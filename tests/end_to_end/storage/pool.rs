@@ -197,12 +197,13 @@ async fn put_simultaneously(cluster: &TestCluster) -> (Vec<Chain>, usize) {
         // One task drives all puts. If it filled blocks between them, their lookups would pass their deadlines.
         engines.push((client, prompt, blocks(prompt, MIB)));
     }
-    let own_node = cluster.node_id(0).await.expect("the node has an id");
+    let local_node = cluster.node_id(0).await.expect("the node has an id");
     // The lookup at the first node gets at most a twelfth of the time of its put.
     let options = PutOptions { timeout: Some(10 * TIMEOUT), ..PutOptions::default() };
     let puts = engines.iter().map(|(client, prompt, blocks)| client.put(prompt, blocks, options));
     let results = futures::future::try_join_all(puts).await.expect("valid").concat();
-    let is_own = |result: &&PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == own_node);
+    let is_own =
+        |result: &&PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == local_node);
     let own_blocks = results.iter().filter(is_own).count();
     (prompts, own_blocks)
 }

@@ -65,7 +65,7 @@ pub(super) async fn load_on_eight_ranks() -> anyhow::Result<RankLoad> {
 async fn fetch_and_get(rank: Client, blocks: Chain) -> usize {
     let options = GetOptions::with_timeout(TIMEOUT);
     let mut lookup = rank.lookup(&blocks, Some(TIMEOUT)).await;
-    rank.fetch_to_own_node(&mut lookup, BLOCK_BYTES, Duration::from_secs(5), options).await;
+    rank.fetch_to_local_node(&mut lookup, BLOCK_BYTES, Duration::from_secs(5), options).await;
     let buffers = (0..blocks.len()).map(|index| (index, BlockBuf::in_place())).collect();
     let mut hit_count = 0;
     let get = rank.get(&lookup, buffers, options, |_, result| {

@@ -29,7 +29,7 @@ use crate::measure::workloads::WorkloadArgs;
 use crate::{ReportArgs, Verdict};
 use cases::{CaseOptions, SimulationCase, StorageSetup};
 use hardware::Hardware;
-use sweep::LoadSweep;
+use sweep::RateSweep;
 
 /// Number of generated sessions if there is no trace.
 const GENERATED_SESSIONS: usize = 400;
@@ -102,7 +102,7 @@ fn simulate(args: &SimulationArgs) -> anyhow::Result<Verdict> {
 
 /// Measures every workload at all loads, and writes the chart.
 fn run_sweep(args: &SimulationArgs, options: &CaseOptions, chart_file: &Path) -> anyhow::Result<Verdict> {
-    let mut sweep = LoadSweep::default();
+    let mut sweep = RateSweep::default();
     for workload in &workloads(args)? {
         sweep.add(options, workload)?;
     }

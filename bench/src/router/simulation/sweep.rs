@@ -31,7 +31,7 @@ const QUEUEING_P90_S: f64 = 10.0;
 
 /// The results of a sweep.
 #[derive(Default)]
-pub(super) struct LoadSweep {
+pub(super) struct RateSweep {
     pub(super) figures: Vec<Figure>,
     pub(super) runs: Vec<serde_json::Value>,
     pub(super) wrong: u64,
@@ -47,7 +47,7 @@ struct SweptStore<'a> {
     sessions: [usize; LOADS.len()],
 }
 
-impl LoadSweep {
+impl RateSweep {
     /// Measures `workload` at all [`LOADS`], and adds the figures and the panels of the chart. All routers have the same
     /// store: a small one in memory, and then one on NVMe that keeps all sessions.
     ///

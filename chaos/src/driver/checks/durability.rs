@@ -38,7 +38,7 @@ const PAUSE_MS: Range<u64> = 1..5;
 const PAUSE_WITH_SMALL_DISKS_MS: Range<u64> = 1..200;
 
 pub(super) struct DurabilityChecker {
-    load: Arc<BlockLoad>,
+    load: Arc<BlockWorkload>,
     tasks: WorkloadTasks,
     has_halted_node: bool,
     /// The position and the former id of a node that gets an old copy of its folder, until the recovery.
@@ -46,7 +46,7 @@ pub(super) struct DurabilityChecker {
 }
 
 /// The state that the tasks share. No node may have to evict its blocks.
-struct BlockLoad {
+struct BlockWorkload {
     chain_count: u64,
     block_bytes: usize,
     priority: Priority,
@@ -78,7 +78,7 @@ impl DurabilityChecker {
     /// Spawns [`TASKS`] tasks that put and get random chains until the check finishes. Their local nodes differ as far as
     /// possible.
     pub(super) fn start(cluster: &FaultCluster, seed: u64) -> Self {
-        let mut load = BlockLoad {
+        let mut load = BlockWorkload {
             chain_count: 1_000,
             block_bytes: 32 << 10,
             priority: Priority::DEFAULT,
@@ -220,7 +220,7 @@ impl Checker for DurabilityChecker {
     }
 }
 
-impl BlockLoad {
+impl BlockWorkload {
     /// Puts and gets random chains until `stop` is cancelled.
     async fn run(
         self: Arc<Self>,

@@ -49,7 +49,7 @@ const FULL_FREE_BYTES: u64 = (3 * CHAIN_BLOCKS * BLOCK_BYTES / 2) as u64;
 const SKIPPED_INTERVALS_MAX: u32 = 4;
 
 pub(super) struct MovesChecker {
-    load: Arc<MovesLoad>,
+    load: Arc<MovesWorkload>,
     tasks: WorkloadTasks,
     /// Held from the last count of evictions until the first node has stopped, so that no put causes another one.
     paused_writer: Option<OwnedMutexGuard<Vec<DurableChain>>>,
@@ -63,7 +63,7 @@ pub(super) struct MovesChecker {
 }
 
 /// The state that the tasks share.
-struct MovesLoad {
+struct MovesWorkload {
     /// Pause between two puts of a task.
     interval: Duration,
     findings: parking_lot::Mutex<Findings>,
@@ -96,7 +96,7 @@ impl MovesChecker {
         seed: u64,
         planned_duration: Duration,
     ) -> anyhow::Result<Self> {
-        let load = Arc::new(MovesLoad {
+        let load = Arc::new(MovesWorkload {
             // The remaining chains are spread over the schedule.
             interval: planned_duration / (CHAINS - FILLING_CHAINS) as u32,
             findings: parking_lot::Mutex::default(),
@@ -230,7 +230,7 @@ impl Checker for MovesChecker {
     }
 }
 
-impl MovesLoad {
+impl MovesWorkload {
     /// Puts durable chains at intervals, until there are [`CHAINS`] or `stop` is cancelled. Skips some intervals while the
     /// first node is full, so that the node has to evict few blocks.
     async fn write(

@@ -4,7 +4,7 @@
 use futures::{StreamExt, stream};
 use hearth_client::{Client, ClientConfig, DiscoveryError, Tls};
 use hearth_proto::v1;
-use hearth_server::findings::{StatusAnswer, summarize};
+use hearth_server::findings::{StatusResponse, summarize};
 use hearth_tls::CertificateRole;
 use tokio::time::timeout;
 
@@ -72,7 +72,7 @@ impl ClusterFacts {
     /// Returns the findings from the status of the nodes. If at least one node has answered, the checks `nodes`, `raft`
     /// and `versions` get a result also when no node has reported a problem with them.
     fn status_findings(&self) -> Vec<Finding> {
-        let answers: Vec<StatusAnswer<'_>> = self.nodes.iter().map(NodeFacts::answer).collect();
+        let answers: Vec<StatusResponse<'_>> = self.nodes.iter().map(NodeFacts::answer).collect();
         let mut findings: Vec<Finding> = summarize(&answers).into_iter().map(Finding::from).collect();
         let Some(any_status) = answers.iter().find_map(|(_, answer)| answer.as_ref().ok()) else {
             return findings;
@@ -118,7 +118,7 @@ impl NodeFacts {
     }
 
     /// Returns the node with its status or its error, for [`summarize`].
-    fn answer(&self) -> StatusAnswer<'_> {
+    fn answer(&self) -> StatusResponse<'_> {
         (&self.node, self.status.as_ref().map_err(String::clone))
     }
 }
@@ -140,7 +140,7 @@ fn certificate_role(client: &Client) -> Option<CertificateRole> {
 }
 
 /// Returns the result of the check `raft` for the case that no node has reported a problem with it.
-fn raft_finding(answers: &[StatusAnswer<'_>]) -> Finding {
+fn raft_finding(answers: &[StatusResponse<'_>]) -> Finding {
     if answers.iter().any(|(node, answer)| node.directory && answer.is_ok()) {
         return Finding::ok("raft", "every group has a leader");
     }

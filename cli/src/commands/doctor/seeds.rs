@@ -13,11 +13,11 @@ use super::finding::{Finding, list};
 #[derive(Debug)]
 pub(super) struct SeedFacts {
     /// The address of each seed, with its answer.
-    answers: Vec<(String, SeedAnswer)>,
+    answers: Vec<(String, SeedResponse)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum SeedAnswer {
+enum SeedResponse {
     /// A member of the cluster with this id and name.
     Member(String),
     /// The seed is the node itself, which does not run.
@@ -41,7 +41,7 @@ impl SeedFacts {
 
     /// Returns the addresses of the seeds that have answered as members of a cluster.
     pub(super) fn members(&self) -> Vec<String> {
-        let members = self.answers.iter().filter(|(_, answer)| matches!(answer, SeedAnswer::Member(_)));
+        let members = self.answers.iter().filter(|(_, answer)| matches!(answer, SeedResponse::Member(_)));
         members.map(|(seed, _)| seed.clone()).collect()
     }
 
@@ -62,14 +62,14 @@ impl SeedFacts {
         let mut silent_seeds = Vec::new();
         for (seed, answer) in &self.answers {
             match answer {
-                SeedAnswer::Member(cluster) => {
+                SeedResponse::Member(cluster) => {
                     clusters.insert(cluster);
                     members.push(format!("{seed} in {cluster}"));
                 }
-                SeedAnswer::Stopped => {}
-                SeedAnswer::UnknownName => silent_seeds.push(format!("{seed} (the name does not resolve)")),
-                SeedAnswer::Unreachable(problem) => silent_seeds.push(format!("{seed} ({problem})")),
-                SeedAnswer::Refused(problem) => refusals.push(problem.clone()),
+                SeedResponse::Stopped => {}
+                SeedResponse::UnknownName => silent_seeds.push(format!("{seed} (the name does not resolve)")),
+                SeedResponse::Unreachable(problem) => silent_seeds.push(format!("{seed} ({problem})")),
+                SeedResponse::Refused(problem) => refusals.push(problem.clone()),
             }
         }
 
@@ -99,19 +99,19 @@ impl SeedFacts {
 }
 
 /// Resolves the name of one seed of `node`, and asks the seed for its cluster. `is_running` is whether `node` runs.
-async fn ask_seed(seed: &str, node: &Config, client: &ClientConfig, is_running: bool) -> SeedAnswer {
+async fn ask_seed(seed: &str, node: &Config, client: &ClientConfig, is_running: bool) -> SeedResponse {
     let resolved = tokio::time::timeout(client.deadline, tokio::net::lookup_host(seed)).await;
-    let Ok(Ok(mut addresses)) = resolved else { return SeedAnswer::UnknownName };
+    let Ok(Ok(mut addresses)) = resolved else { return SeedResponse::UnknownName };
     let is_node_itself = addresses.all(|address| is_own_listener(address, node.listen));
 
     let config = ClientConfig { seeds: vec![seed.to_owned()], cluster: node.cluster_id, ..client.clone() };
     match list_nodes(config).await {
         Ok(listed) => member_answer(node, seed, &listed),
-        Err(DiscoveryError::Unreachable(_)) if is_node_itself && !is_running => SeedAnswer::Stopped,
+        Err(DiscoveryError::Unreachable(_)) if is_node_itself && !is_running => SeedResponse::Stopped,
         Err(DiscoveryError::Unreachable(failures)) => {
-            SeedAnswer::Unreachable(failures.first().cause.to_string())
+            SeedResponse::Unreachable(failures.first().cause.to_string())
         }
-        Err(error) => SeedAnswer::Refused(error.to_string()),
+        Err(error) => SeedResponse::Refused(error.to_string()),
     }
 }
 
@@ -122,14 +122,14 @@ async fn list_nodes(config: ClientConfig) -> Result<v1::ListNodesResponse, Disco
 
 /// Classifies a seed that has answered with the cluster in `listed`. The seed counts as a member, unless the `node`
 /// expects a cluster of another name (`--cluster-name`).
-fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedAnswer {
+fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedResponse {
     let name = &listed.cluster_name;
     if let Some(wanted_name) = &node.cluster_name
         && wanted_name.as_str() != name
     {
-        return SeedAnswer::Refused(format!("{seed} belongs to the cluster {name}, not to {wanted_name}"));
+        return SeedResponse::Refused(format!("{seed} belongs to the cluster {name}, not to {wanted_name}"));
     }
-    SeedAnswer::Member(format!("{} ({name})", hex::encode(&listed.cluster_id)))
+    SeedResponse::Member(format!("{} ({name})", hex::encode(&listed.cluster_id)))
 }
 
 /// Whether a seed is given as an IP address that is not a loopback address. Names do not count.
@@ -147,7 +147,7 @@ fn is_own_listener(address: SocketAddr, listen: SocketAddr) -> bool {
 mod tests {
     use super::super::finding::{Level, assert_only};
     use super::super::test_config;
-    use super::SeedAnswer::{Member, Refused, Stopped, UnknownName, Unreachable};
+    use super::SeedResponse::{Member, Refused, Stopped, UnknownName, Unreachable};
     use super::*;
 
     #[test]

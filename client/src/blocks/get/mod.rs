@@ -8,7 +8,7 @@
 //! *portions* that fit into the registered memory. Each portion is one request to the node.
 
 mod batch;
-mod own_node;
+mod local_node;
 mod portion;
 mod sources;
 
@@ -32,7 +32,7 @@ use crate::nodes::{Topology, TransferLog};
 use crate::rpc::{CALL_ATTEMPTS_MAX, halfway_to, time_until};
 use crate::trace;
 use batch::{Batch, PendingBlock};
-pub(crate) use own_node::OwnNodeFetcher;
+pub(crate) use local_node::LocalNodeFetcher;
 use portion::PortionFetcher;
 use sources::RoundPlan;
 
@@ -249,11 +249,11 @@ impl BlockReader {
 
     /// Whether the own node has answered for the block at `index` without the directory, which may know further replicas.
     fn has_unlisted_replicas(&self, lookup: &LookupResult, index: usize) -> bool {
-        if !lookup.prefers_own_node || !self.topology.has_several_nodes() {
+        if !lookup.prefers_local_node || !self.topology.has_several_nodes() {
             return false;
         }
-        let own_node = self.topology.local_node();
-        lookup.replicas[index].iter().any(|replica| Some(replica.node) == own_node)
+        let local_node = self.topology.local_node();
+        lookup.replicas[index].iter().any(|replica| Some(replica.node) == local_node)
     }
 
     /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
@@ -350,15 +350,16 @@ impl BlockReader {
         deadline: Instant,
     ) {
         let can_blocks_move = self.topology.has_several_nodes();
-        let own_node = self.topology.local_node();
+        let local_node = self.topology.local_node();
         let mut stale_indexes = Vec::new();
         for block in pending.iter_mut() {
             // A lookup that prefers the own node has left out the other replicas of its blocks.
-            let has_failed_on_own_node = lookup.prefers_own_node
-                && block.tried.last().is_some_and(|(node, _)| Some(*node) == own_node);
+            let has_failed_on_local_node = lookup.prefers_local_node
+                && block.tried.last().is_some_and(|(node, _)| Some(*node) == local_node);
             // A block needs no lookup while it has another known replica.
-            let may_be_elsewhere =
-                (block.has_left || has_failed_on_own_node) && can_blocks_move && block.is_exhausted(replicas);
+            let may_be_elsewhere = (block.has_left || has_failed_on_local_node)
+                && can_blocks_move
+                && block.is_exhausted(replicas);
             if block.is_stale || may_be_elsewhere {
                 stale_indexes.push(block.index);
             }

@@ -111,9 +111,9 @@ impl PortionFetcher {
 
         // The transfer is measured twice: in the log for the router, and in the node's speed for the choice of replicas.
         let requested_bytes = pending.iter().map(|block| block.known_len() as u64).sum();
-        let is_from_own_node = self.topology.local_node() == Some(peer.node);
+        let is_from_local_node = self.topology.local_node() == Some(peer.node);
         let logged_transfer =
-            self.transfer_log.begin(requested_bytes, connection.transport_kind(), is_from_own_node);
+            self.transfer_log.begin(requested_bytes, connection.transport_kind(), is_from_local_node);
         let mut measured = MeasuredTransfer::begin(&peer, &pending);
         let mut call = PortionCall {
             keys,

@@ -224,10 +224,10 @@ impl Topology {
     /// Chooses the node that stores the client's new blocks, whatever the order of the seeds. That is a node on this host,
     /// or on a host without one the node at the first seed. The caller repeats the call after each new list of nodes.
     pub(crate) fn choose_local_node(&self) {
-        let own_node = self.find_node_on_host(&self.known.read());
+        let node_on_host = self.find_node_on_host(&self.known.read());
         let mut known = self.known.write();
-        known.is_local_on_host = own_node.is_some();
-        known.local_node = own_node.or(known.first_seed_node);
+        known.is_local_on_host = node_on_host.is_some();
+        known.local_node = node_on_host.or(known.first_seed_node);
         known.local_peer = match known.local_node {
             Some(node) if known.first_seed_node == Some(node) => self.seeds.first().cloned(),
             Some(node) => known.nodes.get(&node).and_then(|node| node.control_peer.clone()),

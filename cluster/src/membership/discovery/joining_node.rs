@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 use super::formation::{ALL_SEEDS_TIME, Decision, FreshNode, LISTEN_TIME, SeedView, WaitReason};
 use super::join::{JoinGrant, JoinRequest, REFUSED_PAUSE, request_join};
-use super::seeds::{Answer, SeedFailure, introduce_to};
+use super::seeds::{SeedFailure, SeedReply, introduce_to};
 use super::wanted_cluster::{Relation, SeedMember, WantedCluster, describe_two_clusters};
 use crate::error::JoinError;
 
@@ -256,8 +256,8 @@ impl JoiningNode {
     /// Tries to join the cluster that this node is most likely meant for. Returns the admission or the reason to wait, or
     /// `None` if there is no such cluster. Also records whether the seeds lead to a cluster, because this node then
     /// consents to no new one.
-    async fn try_existing_cluster(&self, answers: &SeedAnswers) -> Result<Option<Round>, JoinError> {
-        let SeedAnswers { related, unknown, .. } = answers;
+    async fn try_existing_cluster(&self, answers: &SeedResponses) -> Result<Option<Round>, JoinError> {
+        let SeedResponses { related, unknown, .. } = answers;
         let on_refusal = answers.on_refusal();
         let calling_member = {
             let mut state = self.0.formation.lock();
@@ -307,7 +307,7 @@ impl JoiningNode {
     ///
     /// The member's address may have passed to that cluster while the right one still exists. The right cluster may be
     /// behind a silent seed, or may call this node if this node is among its own seeds.
-    fn reason_to_delay_join(&self, member: &SeedMember, answers: &SeedAnswers) -> Option<WaitReason> {
+    fn reason_to_delay_join(&self, member: &SeedMember, answers: &SeedResponses) -> Option<WaitReason> {
         let waited = self.0.started_at.elapsed();
         let is_own_seed = answers.fresh.iter().any(|node| node.uuid == self.0.request.node_uuid);
         let awaited = if let Some(failure) = answers.failures.first()
@@ -326,12 +326,12 @@ impl JoiningNode {
 
     /// Sorts the answers of a round into members of clusters (by their relation to the wanted cluster), nodes without a
     /// cluster, and failures. A node without a cluster that wants another cluster name counts as a failure.
-    fn sort_answers(&self, answers: Vec<(String, Answer)>) -> SeedAnswers {
-        let mut sorted = SeedAnswers::default();
+    fn sort_answers(&self, answers: Vec<(String, SeedReply)>) -> SeedResponses {
+        let mut sorted = SeedResponses::default();
         for (address, answer) in answers {
             let response = match answer {
-                Answer::Node(response) => response,
-                Answer::Failure(failure) => {
+                SeedReply::Node(response) => response,
+                SeedReply::Failure(failure) => {
                     sorted.failures.push(failure);
                     continue;
                 }
@@ -445,7 +445,7 @@ impl JoiningNode {
 
 /// The answers of one round, by what the node behind each address is.
 #[derive(Default)]
-struct SeedAnswers {
+struct SeedResponses {
     /// Members of the cluster that this node is meant for.
     related: Vec<SeedMember>,
     /// Members of clusters about which the settings of this node say nothing.
@@ -456,7 +456,7 @@ struct SeedAnswers {
     failures: Vec<SeedFailure>,
 }
 
-impl SeedAnswers {
+impl SeedResponses {
     /// Returns what this node does if it is refused. A refusal is final only if all seeds are members, because any
     /// other seed may still lead to a cluster for this node.
     fn on_refusal(&self) -> OnRefusal {

@@ -14,4 +14,4 @@ pub use self::formation::WaitReason;
 pub use self::join::{JoinGrant, JoinRequest, request_join};
 pub use self::joining_node::{DiscoveryResult, JoiningNode};
 pub use self::seeds::SeedFailure;
-pub(crate) use self::seeds::{Answer, SEED_CALL_INTERVAL, introduce_to, resolve};
+pub(crate) use self::seeds::{SEED_CALL_INTERVAL, SeedReply, introduce_to, resolve};

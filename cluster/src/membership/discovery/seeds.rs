@@ -24,7 +24,7 @@ const _: () = assert!(
 
 /// What one address of a seed answered.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum SeedReply {
     Node(Box<v1::IntroduceNodeResponse>),
     Failure(SeedFailure),
 }
@@ -51,7 +51,7 @@ pub(crate) async fn introduce_to(
     seeds: &[String],
     request: &v1::IntroduceNodeRequest,
     tls: Option<&Tls>,
-) -> Vec<(String, Answer)> {
+) -> Vec<(String, SeedReply)> {
     let resolutions = join_all(seeds.iter().map(resolve)).await;
     let mut unresolved_seeds = Vec::new();
     let mut addresses_by_seed: Vec<Vec<String>> = Vec::new();
@@ -65,7 +65,7 @@ pub(crate) async fn introduce_to(
     let distinct_addresses: BTreeSet<String> = addresses_by_seed.iter().flatten().cloned().collect();
     let calls = distinct_addresses.iter().map(|address| ask_in_time(address, request, tls));
     let answers = join_all(calls).await;
-    let mut answers: BTreeMap<String, Answer> = distinct_addresses.into_iter().zip(answers).collect();
+    let mut answers: BTreeMap<String, SeedReply> = distinct_addresses.into_iter().zip(answers).collect();
 
     for addresses in addresses_by_seed {
         drop_unused_family(&addresses, &mut answers);
@@ -76,9 +76,9 @@ pub(crate) async fn introduce_to(
 /// Removes from `answers` the failures of one seed's `addresses` in an IP family (IPv4 or IPv6) in which none of them has
 /// answered, if the seed has answered in the other family. A name often has addresses of both families although its node
 /// listens on one, and such a seed must not count as silent.
-fn drop_unused_family(addresses: &[String], answers: &mut BTreeMap<String, Answer>) {
+fn drop_unused_family(addresses: &[String], answers: &mut BTreeMap<String, SeedReply>) {
     let (failed, answered): (Vec<&String>, Vec<&String>) =
-        addresses.iter().partition(|address| matches!(answers.get(*address), Some(Answer::Failure(_))));
+        addresses.iter().partition(|address| matches!(answers.get(*address), Some(SeedReply::Failure(_))));
     if answered.is_empty() {
         return;
     }
@@ -114,7 +114,7 @@ pub(crate) async fn resolve(seed: &String) -> Result<Vec<String>, String> {
 }
 
 /// Sends the request to one address, and waits at most [`SEED_TIMEOUT`] for the answer.
-async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Option<&Tls>) -> Answer {
+async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Option<&Tls>) -> SeedReply {
     match tokio::time::timeout(SEED_TIMEOUT, ask(address, request.clone(), tls)).await {
         Ok(answer) => answer,
         Err(_elapsed) => failure(address, "it does not answer"),
@@ -122,7 +122,7 @@ async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Opt
 }
 
 /// Sends the request to one address, over a new connection.
-async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>) -> Answer {
+async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>) -> SeedReply {
     let endpoint = match endpoint(address) {
         Ok(endpoint) => endpoint,
         Err(error) => return failure(address, &error.to_string()),
@@ -132,7 +132,7 @@ async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>
         Err(error) => return failure(address, &describe_cause(&error)),
     };
     match DiscoveryClient::new(channel).introduce_node(Request::new(request)).await {
-        Ok(response) => Answer::Node(Box::new(response.into_inner())),
+        Ok(response) => SeedReply::Node(Box::new(response.into_inner())),
         Err(status) => failure(address, status.message()),
     }
 }
@@ -145,6 +145,6 @@ pub(super) fn describe_cause(error: &dyn std::error::Error) -> String {
     }
 }
 
-fn failure(address: &str, detail: &str) -> Answer {
-    Answer::Failure(SeedFailure { seed: address.to_owned(), detail: detail.to_owned() })
+fn failure(address: &str, detail: &str) -> SeedReply {
+    SeedReply::Failure(SeedFailure { seed: address.to_owned(), detail: detail.to_owned() })
 }

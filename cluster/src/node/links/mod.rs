@@ -49,7 +49,7 @@ pub(crate) struct Links {
 
 #[derive(Debug, Default)]
 struct LinkTable {
-    probes: BTreeMap<(LinkPort, NodeId), OwnProbes>,
+    probes: BTreeMap<(LinkPort, NodeId), LocalProbes>,
     reports: BTreeMap<NodeId, ReceivedReport>,
     /// The nodes for which this node has given up a leadership, with the time.
     favored: BTreeMap<NodeId, Instant>,
@@ -62,7 +62,7 @@ struct LinkTable {
 
 /// This node's latest probes of one port of another node.
 #[derive(Debug)]
-struct OwnProbes {
+struct LocalProbes {
     /// See [`boot_tag`].
     boot_tag: u32,
     /// Its result is the median of `latest_results`, because a probe during the end of a fault shows a wrong cause.
@@ -116,7 +116,7 @@ impl Links {
             sorted_results.sort_unstable();
             streak.result = sorted_results[1];
         }
-        table.probes.insert(key, OwnProbes { boot_tag, streak, latest_results });
+        table.probes.insert(key, LocalProbes { boot_tag, streak, latest_results });
     }
 
     /// The start of this node's latest probe of `target`, and whether that probe has succeeded.
@@ -152,7 +152,7 @@ impl Links {
         let has_slow_syncs = self.groups.slow_sync_duration().is_some();
         let table = self.lock();
         let mut links = Vec::new();
-        for (&(port, target), OwnProbes { boot_tag, streak, .. }) in &table.probes {
+        for (&(port, target), LocalProbes { boot_tag, streak, .. }) in &table.probes {
             links.push(v1::LinkState {
                 target_id: target.0,
                 port: port.into(),

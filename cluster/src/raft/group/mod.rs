@@ -34,7 +34,7 @@ use super::network::{Network, Peers};
 use super::replicated_state::{LogPosition, MemberContact, ReplicatedState};
 use super::snapshot::{SNAPSHOT_SEND_MS, SnapshotReceiver};
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
-use super::types::{AppendAnswer, CommandBytes, LogId, Proposal, TypeConfig, Vote};
+use super::types::{AppendResponse, CommandBytes, LogId, Proposal, TypeConfig, Vote};
 use crate::config::{RESYNCS_MAX, Tuning};
 use crate::environment::spawn_blocking;
 use crate::state::State;
@@ -204,7 +204,7 @@ pub(crate) struct Group {
 
 /// The state of a group as it was loaded from disk, without Raft. It outlives the runs of the group. Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct LoadedGroup {
+pub(crate) struct OpenedGroup {
     id: GroupId,
     machine: StateMachine,
     time: GroupTime,
@@ -212,7 +212,7 @@ pub(crate) struct LoadedGroup {
     was_stored: bool,
 }
 
-impl LoadedGroup {
+impl OpenedGroup {
     /// Loads the last snapshot of a group, and checks its log. Blocks the thread.
     ///
     /// # Errors
@@ -275,14 +275,14 @@ impl Group {
     /// # Errors
     /// [`GroupError::Raft`] if openraft refuses the stored log.
     pub(crate) async fn run(
-        loaded: LoadedGroup,
+        loaded: OpenedGroup,
         database: &Arc<Database>,
         sync: &WalSync,
         node: NodeId,
         peers: Peers,
         tuning: &Tuning,
     ) -> Result<Self, GroupError> {
-        let LoadedGroup { id, machine, time, .. } = loaded;
+        let OpenedGroup { id, machine, time, .. } = loaded;
         let log = LogStore::new(id, database.clone(), sync.clone());
         let state_check = machine.state_check();
         let network =
@@ -319,7 +319,7 @@ impl Group {
     /// state in memory remains, unless the log on disk ends before it.
     ///
     /// # Errors
-    /// As for [`LoadedGroup::load`] and [`Self::run`]. The call may be repeated.
+    /// As for [`OpenedGroup::load`] and [`Self::run`]. The call may be repeated.
     pub(crate) async fn restart(
         &self,
         database: &Arc<Database>,
@@ -437,8 +437,8 @@ impl Group {
 
     /// Records what a leader has sent with an append: the time of the group, the state digest of the majority, and the
     /// commit index, from which [`Self::staleness`] follows. Does nothing unless this node has accepted the append.
-    pub(super) fn record_append(&self, answer: AppendAnswer, report: CommitReport) {
-        if answer != AppendAnswer::Accepted {
+    pub(super) fn record_append(&self, answer: AppendResponse, report: CommitReport) {
+        if answer != AppendResponse::Accepted {
             return;
         }
         self.time.observe(report.time_ms, report.received_at);

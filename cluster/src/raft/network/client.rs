@@ -24,12 +24,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 
 use super::connections::Peers;
-use super::plausibility::{ImplausibleMessage, PeerAnswer, is_contiguous};
+use super::plausibility::{ImplausibleMessage, PeerResponse, is_contiguous};
 use crate::environment::spawn_blocking;
 use crate::raft::group_time::GroupTime;
 use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};
 use crate::raft::state_machine::StateCheck;
-use crate::raft::types::{AppendAnswer, LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
+use crate::raft::types::{AppendResponse, LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// How long a follower may take at least to sync and answer one append. openraft's own timeout suits a heartbeat, and is
 /// too short for an append with entries. Elections do not depend on this timeout.
@@ -142,7 +142,7 @@ impl PeerClient {
         call: impl FnOnce(RaftClient<Channel>) -> F,
     ) -> RpcResult<T>
     where
-        T: DeserializeOwned + PeerAnswer,
+        T: DeserializeOwned + PeerResponse,
         F: Future<Output = CallResult>,
     {
         let client = self.client()?;
@@ -234,7 +234,7 @@ impl PeerClient {
         };
 
         // `forward_requests` passes each encoded append through `body` to the gRPC call. It also queues the append in
-        // `sent`, so that `StreamAnswers` can match the next answer with it.
+        // `sent`, so that `StreamResponses` can match the next answer with it.
         let (body, mut body_receiver) = mpsc::channel(1);
         let requests = futures::stream::poll_fn(move |context| body_receiver.poll_recv(context));
         let (sent, unanswered) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
@@ -250,7 +250,7 @@ impl PeerClient {
             Err(_) => return Err(self.timeout_error(RPCTypes::AppendEntries, limit)),
         };
 
-        let answers = StreamAnswers { peer: self.clone(), responses, unanswered, limit, has_ended: false };
+        let answers = StreamResponses { peer: self.clone(), responses, unanswered, limit, has_ended: false };
         let results = futures::stream::unfold(answers, |mut answers| async move {
             let result = answers.next().await?;
             Some((result, answers))
@@ -490,7 +490,7 @@ impl ChunkReader {
 }
 
 /// The answers of a member to a stream of appends. They arrive in the order of the appends.
-struct StreamAnswers {
+struct StreamResponses {
     peer: PeerClient,
     responses: Streaming<v1::RaftResponse>,
     /// The appends that were sent and have no answer yet, the oldest first.
@@ -500,7 +500,7 @@ struct StreamAnswers {
     has_ended: bool,
 }
 
-impl StreamAnswers {
+impl StreamResponses {
     /// Returns the result of the next append. The stream ends after the first append that the member has not accepted.
     async fn next(&mut self) -> Option<RpcResult<AppendResult<TypeConfig>>> {
         if self.has_ended {
@@ -554,12 +554,12 @@ impl SentAppend {
     }
 
     /// Converts the member's answer to the result that openraft expects.
-    fn result(&self, answer: AppendAnswer) -> RpcResult<AppendResult<TypeConfig>> {
+    fn result(&self, answer: AppendResponse) -> RpcResult<AppendResult<TypeConfig>> {
         match (answer, self.previous) {
-            (AppendAnswer::Accepted, _) => Ok(Ok(self.last)),
-            (AppendAnswer::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
-            (AppendAnswer::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
-            (AppendAnswer::Conflict, None) => {
+            (AppendResponse::Accepted, _) => Ok(Ok(self.last)),
+            (AppendResponse::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (AppendResponse::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (AppendResponse::Conflict, None) => {
                 Err(network_error(ImplausibleMessage::Content("a conflict with the beginning of the log")))
             }
         }
@@ -567,7 +567,10 @@ impl SentAppend {
 }
 
 /// Decodes a member's answer, and checks that it is plausible for a request that contained the vote `sent`.
-fn read_response<T: DeserializeOwned + PeerAnswer>(response: &v1::RaftResponse, sent: &Vote) -> RpcResult<T> {
+fn read_response<T: DeserializeOwned + PeerResponse>(
+    response: &v1::RaftResponse,
+    sent: &Vote,
+) -> RpcResult<T> {
     let answer: T = decode(&response.payload).map_err(network_error)?;
     answer.check(sent).map_err(network_error)?;
     Ok(answer)

@@ -12,7 +12,7 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 use prost::Message;
 
-use crate::raft::types::{AppendAnswer, LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::types::{AppendResponse, LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
 use crate::state::command;
 
 /// Largest plausible increase of the term. Each term is one election, so a correct node would have to miss a million
@@ -244,24 +244,24 @@ pub(super) fn check_vote(vote: &Vote, own_term: u64) -> Result<(), ImplausibleMe
 }
 
 /// An answer of another member, which may contain a vote.
-pub(super) trait PeerAnswer {
+pub(super) trait PeerResponse {
     /// Checks the answer to a request with the vote `sent`.
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage>;
 }
 
-impl PeerAnswer for VoteResponse<TypeConfig> {
+impl PeerResponse for VoteResponse<TypeConfig> {
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage> {
         check_vote(&self.vote, sent.leader_id().term())
     }
 }
 
-impl PeerAnswer for SnapshotResponse<TypeConfig> {
+impl PeerResponse for SnapshotResponse<TypeConfig> {
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage> {
         if self.vote == *sent { Ok(()) } else { check_higher_vote(&self.vote, sent) }
     }
 }
 
-impl PeerAnswer for AppendAnswer {
+impl PeerResponse for AppendResponse {
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage> {
         match self {
             Self::Accepted | Self::Conflict => Ok(()),
@@ -270,7 +270,7 @@ impl PeerAnswer for AppendAnswer {
     }
 }
 
-impl PeerAnswer for TransferLeaderResponse<TypeConfig> {
+impl PeerResponse for TransferLeaderResponse<TypeConfig> {
     /// Accepts every answer, because its content is only logged.
     fn check(&self, _: &Vote) -> Result<(), ImplausibleMessage> {
         Ok(())
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn an_answer_cannot_elect_its_receiver() {
-        use AppendAnswer::{Accepted, HigherVote};
+        use AppendResponse::{Accepted, HigherVote};
         for (answer, is_plausible) in [
             (Accepted, true),
             (HigherVote(Vote::new(6, 2)), true),

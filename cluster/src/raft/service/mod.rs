@@ -27,7 +27,7 @@ use crate::raft::network::plausibility::{ImplausibleMessage, LocalKnowledge, Sen
 use crate::raft::network::{APPEND_TIMEOUT_MIN, PAYLOAD_VERSION, Peers};
 use crate::raft::snapshot::{SNAPSHOT_SEND_MS, SnapshotFile, SnapshotReceiver};
 use crate::raft::state_machine::{VerifiedSnapshot, verify};
-use crate::raft::types::{AppendAnswer, SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
+use crate::raft::types::{AppendResponse, SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
 use crate::state::State;
 
 /// How long an append waits for the start of the groups on a new member.
@@ -262,7 +262,7 @@ impl AppendStream {
         group: &Group,
         result: Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>,
     ) -> Result<v1::RaftResponse, Status> {
-        let answer = AppendAnswer::from(result.map_err(stopped)?);
+        let answer = AppendResponse::from(result.map_err(stopped)?);
         let report = self.reports.lock().pop_front();
         if let Some(report) = report {
             group.record_append(answer, report);
@@ -335,7 +335,7 @@ impl Raft for RaftService {
         let (group, message) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(request.get_ref())?;
         let report = CommitReport::new(&message, request.get_ref());
         let result = group.raft().append_entries(message).await.map_err(stopped)?;
-        let answer = AppendAnswer::from(result);
+        let answer = AppendResponse::from(result);
         group.record_append(answer, report);
         self.respond_to_append(&group, &answer)
     }

@@ -28,7 +28,7 @@ use crate::raft::log::{Database, Identity, LogStore};
 use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::state_machine::{ControlCopies, StateMachine, verify};
-use crate::raft::types::{AppendAnswer, Entry, SnapshotMeta, TypeConfig, Vote, decode, encode};
+use crate::raft::types::{AppendResponse, Entry, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// The control group and the directory groups of the golden cluster.
 const GROUPS: [GroupId; 3] = [GroupId::CONTROL, GroupId(1), GroupId(2)];
@@ -208,9 +208,9 @@ fn messages_of_payload_version_1_are_encoded_as_before() {
         leader_commit: committed,
     };
     assert_golden(&append, &[7, 2, 1, 1, 6, 3, 40, 1, 7, 2, 41, 0, 1, 6, 3, 39]);
-    assert_golden(&AppendAnswer::Accepted, &[0]);
-    assert_golden(&AppendAnswer::Conflict, &[1]);
-    assert_golden(&AppendAnswer::HigherVote(candidate), &[2, 7, 2, 0]);
+    assert_golden(&AppendResponse::Accepted, &[0]);
+    assert_golden(&AppendResponse::Conflict, &[1]);
+    assert_golden(&AppendResponse::HigherVote(candidate), &[2, 7, 2, 0]);
 
     let candidacy = VoteRequest::<TypeConfig> {
         vote: candidate,

@@ -16,7 +16,7 @@ use v1::propose_command_response::Result as ProposeReply;
 use v1::read_index_response::Result as ReadIndexReply;
 
 use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSALS_IN_FLIGHT_MAX, RESYNC_LEASE};
-use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::discovery::{SeedReply, introduce_to};
 use crate::membership::{FailureDetector, Introductions};
 use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, ProposalGate, Reads, not_leader};
 use crate::raft::{Group, PendingProposal, ProposalResult, ReadIndexResult, check_epoch};
@@ -260,8 +260,8 @@ impl PeerProposals {
     }
 
     /// Whether an answer to an introduction comes from the given process of this cluster.
-    fn is_answer_of(&self, answer: &Answer, process: &ProcessAddress) -> bool {
-        let Answer::Node(response) = answer else { return false };
+    fn is_answer_of(&self, answer: &SeedReply, process: &ProcessAddress) -> bool {
+        let SeedReply::Node(response) = answer else { return false };
         let Some(node) = &response.node else { return false };
         node.cluster_id == self.config.cluster_id.0[..]
             && node.node_id == process.node.0

@@ -22,11 +22,11 @@ const SIMPLE_TYPES: [&str; 3] = ["application/x-www-form-urlencoded", "multipart
 
 /// The names under which clients reach this service, in addition to IP addresses and private names.
 #[derive(Debug, Clone, Default)]
-pub struct OwnHosts {
+pub struct AllowedHosts {
     names: Arc<RwLock<Vec<String>>>,
 }
 
-impl OwnHosts {
+impl AllowedHosts {
     /// Accepts these names.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         let hosts = Self::default();
@@ -118,7 +118,7 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
 }
 
 /// Middleware that refuses requests of web pages.
-pub async fn refuse_web_pages(State(hosts): State<OwnHosts>, request: Request, next: Next) -> Response {
+pub async fn refuse_web_pages(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
     match hosts.refusal(&request) {
         None => next.run(request).await,
         Some(reason) => (StatusCode::FORBIDDEN, format!("{reason}\n")).into_response(),
@@ -136,7 +136,7 @@ mod tests {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let hosts = OwnHosts::new(["Hearth.example.com".to_owned()]);
+        let hosts = AllowedHosts::new(["Hearth.example.com".to_owned()]);
         hosts.refusal(&request.body(Body::empty()).expect("a valid request"))
     }
 

@@ -7,6 +7,6 @@ mod metered_body;
 mod peer;
 mod server;
 
-pub use browser::{OwnHosts, refuse_web_pages};
+pub use browser::{AllowedHosts, refuse_web_pages};
 pub use peer::HttpPeer;
 pub use server::{HttpServer, ServedProtocol};

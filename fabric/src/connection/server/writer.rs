@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use super::get_queue::{GetJob, GetQueue, OPEN_GETS_MAX, RequestedBlock, UnansweredGets};
 use super::traces::{TracedHit, TracedRequests};
-use crate::connection::flow_control::{AnswerRate, BudgetCharge, ChargedLease, UnreadWindow, WorkBudget};
+use crate::connection::flow_control::{BudgetCharge, ChargedLease, ResponseRate, UnreadWindow, WorkBudget};
 use crate::connection::io::parallel::{in_own_task, process_bytes};
 use crate::connection::{ConnectionError, WriteBatch, WriteHalf};
 use crate::rdma::RdmaTransfers;
@@ -149,7 +149,7 @@ pub(super) struct ResponseWriter<S: BlockService, O> {
     window: UnreadWindow,
     /// Until when the first of `found_blocks` waits for space in the client's bounce buffer, if it does.
     space_wait_end: Option<Instant>,
-    answer_rate: AnswerRate,
+    response_rate: ResponseRate,
     batch: WriteBatch<ChargedLease<S::Lease>>,
     budget: Arc<WorkBudget>,
     out_of_band: OutOfBand<S::Lease>,
@@ -180,7 +180,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             found_blocks: VecDeque::new(),
             window: UnreadWindow::new(),
             space_wait_end: None,
-            answer_rate: AnswerRate::default(),
+            response_rate: ResponseRate::default(),
             batch: WriteBatch::new(),
             budget: Arc::new(WorkBudget::new(arena_bytes)),
             out_of_band,
@@ -368,7 +368,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         let unanswered_ahead = self.unanswered.blocks_ahead(job, &self.queue);
         let blocks_ahead = unanswered_ahead.saturating_add(self.window.unread_blocks());
         let now = Instant::now();
-        self.answer_rate.exceeds_deadline(blocks_ahead, job.time_left(now), now)
+        self.response_rate.exceeds_deadline(blocks_ahead, job.time_left(now), now)
     }
 
     /// Stops the lookups of a request that the client has cancelled, and confirms that on an RDMA connection.
@@ -496,7 +496,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
 
         // The time in which the connection has nothing to do must not lower its measured rate.
         if self.unanswered.is_empty() && !self.window.is_behind() {
-            self.answer_rate.pause();
+            self.response_rate.pause();
         }
     }
 
@@ -524,7 +524,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
 
         // Blocks that were refused or given up show nothing about the rate at which the connection delivers.
         if !matches!(block.status, BlockStatus::Overloaded | BlockStatus::DeadlineExceeded) {
-            self.answer_rate.record_answer(now);
+            self.response_rate.record_answer(now);
         }
         let hit = block.tier.map(|tier| TracedHit { tier, len_bytes: block.block_len });
         self.traces.record_answer(requested.request_id, block.status, hit);

@@ -87,7 +87,7 @@ class SegmentSaver:
         self.problem: EngineProblem | None = None
         """The last exception on the saver's thread."""
         self.skips = SkippedSaves()
-        """The saver records only checkpoints here, because the adapter may retry skipped segments."""
+        """The saver records only snapshots here, because the adapter may retry skipped segments."""
         self._caches = caches
         self._staging = staging
         self._stream = stream
@@ -211,27 +211,27 @@ class SegmentSaver:
 
     def _stage_all(self, transfers: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
         """Reserves staging memory for the transfers of a step, as far as it has space."""
-        # All windows and states of one checkpoint have the same key, and are staged together.
-        checkpoints_by_key: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
+        # All windows and states of one snapshot have the same key, and are staged together.
+        snapshots_by_key: dict[bytes, list[tuple[SegmentTransfer, WorkerPart]]] = {}
         segments = []
         for transfer, part in transfers:
             if transfer.is_checkpoint:
-                checkpoints_by_key.setdefault(transfer.keys[0], []).append((transfer, part))
+                snapshots_by_key.setdefault(transfer.keys[0], []).append((transfer, part))
             else:
                 segments.append((transfer, part))
 
-        # Checkpoints come first, because the engine overwrites a state or a window that is skipped.
+        # Snapshots come first, because the engine overwrites a state or a window that is skipped.
         staged = []
-        for parts in checkpoints_by_key.values():
-            staged += self._stage_checkpoint(parts)
+        for parts in snapshots_by_key.values():
+            staged += self._stage_snapshot(parts)
         for transfer, part in segments:
             staged += self._stage(transfer, part)
         return staged
 
-    def _stage_checkpoint(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
-        """Reserves staging memory for the parts of one checkpoint that this worker writes.
+    def _stage_snapshot(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
+        """Reserves staging memory for the parts of one snapshot that this worker writes.
 
-        Skips all of them if the free memory is too small, because an incomplete checkpoint is useless.
+        Skips all of them if the free memory is too small, because an incomplete snapshot is useless.
         """
         own_parts = [(transfer, part) for transfer, part in parts if _own_positions(transfer, part)]
         if not own_parts:
@@ -282,7 +282,7 @@ class SegmentSaver:
     def _record_skipped(self, transfer: SegmentTransfer, first_position: int) -> None:
         """Records that the keys of a transfer from `first_position` on did not fit into the staging memory.
 
-        Segments are remembered for `take_skipped`. A checkpoint is only counted, because it is not retried.
+        Segments are remembered for `take_skipped`. A snapshot is only counted, because it is not retried.
         """
         if transfer.is_checkpoint:
             self._counts["save_skipped_blocks"] += transfer.counted_blocks

@@ -29,10 +29,10 @@ SEGMENT_CACHE = CacheId(SEGMENT_GROUPS)
 
 @dataclass(frozen=True)
 class WorkerPart:
-    """The part of a segment or a checkpoint in which one cache of a worker is stored."""
+    """The part of a segment or a snapshot in which one cache of a worker is stored."""
 
     index: int
-    """Position among the parts of a segment, or among the windows and states of a checkpoint."""
+    """Position among the parts of a segment, or among the windows and states of a snapshot."""
     writers: int = 1
     """Number of workers with these data. They take turns to write, and all read the same part."""
     turn: int = 0
@@ -53,7 +53,7 @@ BlockKind = Literal["segment", "due snapshot", "transient snapshot"]
 
 @dataclass(frozen=True)
 class SegmentTransfer:
-    """Consecutive segments of a request, or a piece of one of its checkpoints, to transfer between a cache and Hearth."""
+    """Consecutive segments of a request, or a piece of one of its snapshots, to transfer between a cache and Hearth."""
 
     request: str
     keys: list[bytes]
@@ -69,7 +69,7 @@ class SegmentTransfer:
     """The scheduler names only the group. A worker repeats the transfer for each of its pieces."""
     is_checkpoint: bool = False
     kind: BlockKind = "segment"
-    """A checkpoint that other conversations may share is written like a segment."""
+    """A snapshot that other conversations may share is written like a segment."""
     origin: BlockOrigin = field(default_factory=BlockOrigin)
     """The origin of the blocks, for workers in other processes than the engine's identity."""
     is_awaited: bool = False
@@ -108,7 +108,7 @@ class SegmentTransfer:
 
 @dataclass(frozen=True)
 class PlannedLoad:
-    """Everything that one request loads: its segments, and then its checkpoint if it needs one."""
+    """Everything that one request loads: its segments, and then its snapshot if it needs one."""
 
     request: str
     transfers: list[SegmentTransfer]

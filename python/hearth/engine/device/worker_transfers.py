@@ -26,7 +26,7 @@ LOAD_BYTES_MAX = 2 * REQUESTED_BYTES_MAX
 """Limit of the staging memory for loads. One half receives blocks while the other is copied to the device."""
 STAGING_BYTES_MAX = 4 << 30
 """Limit of the staging memory for loads and saves together, which is the most that a node maps of one client."""
-SEGMENT_AND_CHECKPOINT_BYTES_MAX = STAGING_BYTES_MAX // 2
+SEGMENT_AND_SNAPSHOT_BYTES_MAX = STAGING_BYTES_MAX // 2
 STEP_BYTES_MAX = 1 << 30
 """Limit of the GPU memory in which the blocks of one step wait for the bus."""
 PIN_FIX = "raise `ulimit -l`, or the memory limit of the container"
@@ -42,8 +42,8 @@ class StagingSizes:
     """Size of one copy to the device."""
     save_batch_bytes: int
     """Size of one copy from the device."""
-    segment_and_checkpoint_bytes: int
-    """The staging memory that one segment and one checkpoint take together, rounded up to a power of two."""
+    segment_and_snapshot_bytes: int
+    """The staging memory that one segment and one snapshot take together, rounded up to a power of two."""
     part_bytes_max: int
     """Size of the largest part, which every copy must hold."""
 
@@ -51,7 +51,7 @@ class StagingSizes:
     def of_parts(cls, settings: DeviceSettings, part_sizes: Sequence[int]) -> Self:
         """Returns the largest sizes of the staging memory and of its copies that the settings allow.
 
-        `part_sizes` has, for each of the worker's caches, the size of its part of one segment or checkpoint.
+        `part_sizes` has, for each of the worker's caches, the size of its part of one segment or snapshot.
 
         Raises:
             UnsupportedError: A part is too large.
@@ -66,17 +66,17 @@ class StagingSizes:
 
         half_bytes = _half_of_staging(settings)
         least_units = sum(count_units(size) for size in part_sizes)
-        segment_and_checkpoint_bytes = pinned_size(least_units * UNIT_BYTES)
-        if segment_and_checkpoint_bytes > SEGMENT_AND_CHECKPOINT_BYTES_MAX:
+        segment_and_snapshot_bytes = pinned_size(least_units * UNIT_BYTES)
+        if segment_and_snapshot_bytes > SEGMENT_AND_SNAPSHOT_BYTES_MAX:
             raise UnsupportedError(
-                f"a segment and a checkpoint of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
-                f"{SEGMENT_AND_CHECKPOINT_BYTES_MAX}",
+                f"a segment and a snapshot of this model have {sum(part_sizes)} bytes in a worker, but the limit is "
+                f"{SEGMENT_AND_SNAPSHOT_BYTES_MAX}",
                 "use more tensor parallel ranks",
             )
-        if half_bytes < segment_and_checkpoint_bytes:
+        if half_bytes < segment_and_snapshot_bytes:
             raise ConfigError(
-                f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * segment_and_checkpoint_bytes} to "
-                "load and to save one segment and one checkpoint of this model; increase it"
+                f"staging_bytes is {settings.staging_bytes}, but a worker needs {2 * segment_and_snapshot_bytes} to "
+                "load and to save one segment and one snapshot of this model; increase it"
             )
 
         load_bytes = min(half_bytes, LOAD_BYTES_MAX)
@@ -89,18 +89,18 @@ class StagingSizes:
             save_bytes=2 * half_bytes - load_bytes,
             load_batch_bytes=batch_bytes,
             save_batch_bytes=batch_bytes,
-            segment_and_checkpoint_bytes=segment_and_checkpoint_bytes,
+            segment_and_snapshot_bytes=segment_and_snapshot_bytes,
             part_bytes_max=part_bytes_max,
         )
 
     def halved(self) -> Self:
-        """Returns sizes with half of the staging memory, as far as one part can be loaded and one checkpoint can be saved.
+        """Returns sizes with half of the staging memory, as far as one part can be loaded and one snapshot can be saved.
 
         Raises:
             UnsupportedError: The staging memory cannot be smaller.
         """
         load_bytes = max(self.load_bytes // 2, pinned_size(self.part_bytes_max))
-        save_bytes = max(self.save_bytes // 2, self.segment_and_checkpoint_bytes)
+        save_bytes = max(self.save_bytes // 2, self.segment_and_snapshot_bytes)
         if load_bytes + save_bytes >= self.load_bytes + self.save_bytes:
             raise UnsupportedError(f"the driver does not pin the {load_bytes + save_bytes} bytes that a worker needs", PIN_FIX)
         return replace(self, load_bytes=load_bytes, save_bytes=save_bytes)

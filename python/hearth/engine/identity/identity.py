@@ -16,9 +16,9 @@ from ..reports.layouts import EngineLayout, model_tag_of
 from ..reports.reporter import EngineReporter
 from ..weights import digest_of
 from .checksums import Checksums
+from .engine_cache import EngineCache
 from .epochs import Epochs, EpochWatcher
 from .origin import BlockOrigin
-from .own_cache import OwnCache
 from .used_blocks import UsedBlocks
 from .weight_versions import WeightVersions
 
@@ -57,7 +57,7 @@ class EngineIdentity:
         self.weights = weights
         self.changed_settings: dict[str, str] = {}
         """The traits that the engine has changed since its start."""
-        self.cache = OwnCache()
+        self.cache = EngineCache()
         self.used_blocks = UsedBlocks()
         self.origin: BlockOrigin | None = None
         """The result of the last `refresh`."""

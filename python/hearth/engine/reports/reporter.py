@@ -22,7 +22,7 @@ from .compatibility import log_differences
 from .events import EventForwarder
 from .layouts import EngineAdapter, EngineLayout
 from .names import ServingAddress, reportable_names, without_secrets
-from .state import EngineLoad
+from .state import EngineUtilization
 
 log = logging.getLogger("hearth")
 
@@ -60,7 +60,7 @@ class EngineReporter:
         instance: str | None = None,
         dp_rank: int = 0,
         list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
-        read_load: Callable[[], EngineLoad | None] = lambda: None,
+        read_load: Callable[[], EngineUtilization | None] = lambda: None,
         has_only_problems: bool = False,
         ignores_priority: bool = False,
     ) -> None:
@@ -99,7 +99,7 @@ class EngineReporter:
         self._has_only_problems = has_only_problems
         self._ignores_priority = ignores_priority
         self._list_adapters = list_adapters
-        self._state_readers: dict[str, Callable[[], EngineLoad | int | None]] = {"load": read_load}
+        self._state_readers: dict[str, Callable[[], EngineUtilization | int | None]] = {"load": read_load}
         self._forwarder: EventForwarder | None = None
         self._started_at = time.monotonic()
         self._lock = Lock()
@@ -257,7 +257,7 @@ class EngineReporter:
                 self.set_problem(field, EngineProblem("sharing", cause, "upgrade Hearth"))
                 del self._state_readers[field]
             else:
-                state[field] = asdict(value) if isinstance(value, EngineLoad) else value
+                state[field] = asdict(value) if isinstance(value, EngineUtilization) else value
         return state
 
     def _take_report(self, models: list[str], layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:

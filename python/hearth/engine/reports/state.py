@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class EngineLoad:
+class EngineUtilization:
     """The requests in one data-parallel rank."""
 
     waiting_requests: int

@@ -19,8 +19,8 @@ def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings) -> Engine
     layout = EngineLayout("SGLang")
 
     series = []
-    checkpoint_pools = [name for name in pools if name not in tree.prefix_pools]
-    for name in (*tree.prefix_pools, *checkpoint_pools):
+    snapshot_pools = [name for name in pools if name not in tree.prefix_pools]
+    for name in (*tree.prefix_pools, *snapshot_pools):
         pool = pools[name]
         # DeepSeek V4's first pool only numbers the pages, and stores nothing.
         if pool.blocks == 0:
@@ -32,7 +32,7 @@ def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings) -> Engine
                 tokens=kv_pool.page_tokens,
                 parts=pool.parts,
                 stored_parts=pool.parts,
-                is_checkpoint=name in checkpoint_pools,
+                is_checkpoint=name in snapshot_pools,
             )
         )
     # Without any keys, the description serves only for purges and for the comparison with other engines.

@@ -20,7 +20,7 @@ from ...client import AdapterClient
 from ...engine.interface import Guard
 from ...engine.reports.causes import CauseEnds
 from ...engine.reports.reporter import EngineReporter
-from ...engine.reports.state import EngineLoad
+from ...engine.reports.state import EngineUtilization
 from ...engine.settings import EngineSettings
 from ...patches.table import SGLANG_ENGINE_ID, SGLANG_TOKEN_COUNTS, SGLANG_UTILIZATION
 from ...patches.wrapping import Patch, Patches
@@ -139,11 +139,11 @@ def _count_prompt(request: Any) -> None:
 
 
 @dataclass
-class LatestLoad:
+class LatestUtilization:
     """The load that the scheduler has last computed for `/v1/loads`. No other thread may read its queues."""
 
     block_tokens: int
-    load: EngineLoad | None = None
+    load: EngineUtilization | None = None
     recorded_at: float = 0
 
     def record(self, snapshot: Any) -> None:
@@ -152,10 +152,10 @@ class LatestLoad:
         # A prompt that is computed in several steps counts only with its tokens.
         waiting_requests = max(snapshot.num_waiting_reqs, 1 if waiting_tokens > 0 else 0)
         blocks = max(0, snapshot.num_used_tokens) // self.block_tokens
-        self.load = EngineLoad(waiting_requests, max(0, waiting_tokens), snapshot.num_running_reqs, blocks)
+        self.load = EngineUtilization(waiting_requests, max(0, waiting_tokens), snapshot.num_running_reqs, blocks)
         self.recorded_at = time.monotonic()
 
-    def read(self) -> EngineLoad | None:
+    def read(self) -> EngineUtilization | None:
         """Returns the load, unless it is too old."""
         return self.load if time.monotonic() - self.recorded_at <= LOAD_SECONDS_MAX else None
 
@@ -166,9 +166,9 @@ def event_block_tokens(server_args: Mapping[str, Any]) -> int:
 
 
 @cache
-def observe_load(block_tokens: int) -> LatestLoad:
+def observe_load(block_tokens: int) -> LatestUtilization:
     """Returns an object that has the scheduler's load from now on."""
-    latest = LatestLoad(block_tokens)
+    latest = LatestUtilization(block_tokens)
 
     def get_and_record(get_loads: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         snapshot = get_loads(*args, **kwargs)

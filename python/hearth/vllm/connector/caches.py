@@ -1,4 +1,4 @@
-"""Which groups of layers are stored in segments and which in checkpoints, and how a worker divides them (ADR 40, ADR 52)."""
+"""Which groups of layers are stored in segments and which in snapshots, and how a worker divides them (ADR 40, ADR 52)."""
 
 from collections.abc import Mapping, Sequence
 from math import inf
@@ -26,11 +26,11 @@ from ..internals.configuration import dropped_blocks
 from .geometry import CacheShape, LayerGroups
 
 WINDOW_TOKENS_MAX = 8_192
-"""Longer windows are stored in segments, because a checkpoint in each turn would have more bytes than the turn."""
+"""Longer windows are stored in segments, because a snapshot in each turn would have more bytes than the turn."""
 
 
 def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
-    """Decides for each of vLLM's groups of layers whether it is stored in segments or in checkpoints.
+    """Decides for each of vLLM's groups of layers whether it is stored in segments or in snapshots.
 
     Raises:
         UnsupportedError: The model has no attention.
@@ -55,7 +55,7 @@ def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
     windows: dict[int, Window] = {}
     for group, window in attention.items():
         # The groups with the longest reach form the segments, even if they have a window. A long window stays in segments
-        # too, because each turn of a conversation would store all of it again in a checkpoint (ADR 52).
+        # too, because each turn of a conversation would store all of it again in a snapshot (ADR 52).
         if window and window.tokens < longest_tokens and window.tokens <= WINDOW_TOKENS_MAX:
             windows[group] = window
         else:
@@ -81,7 +81,7 @@ def shape_of(config: VllmConfig, cache: KVCacheConfig) -> CacheShape:
 
 
 def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]) -> dict[CacheId, CachePages]:
-    """Divides the layers of a worker into the sets that are each stored as one part of a segment or a checkpoint.
+    """Divides the layers of a worker into the sets that are each stored as one part of a segment or a snapshot.
 
     `tensors` are the caches of each group's layers. *Shape* of each: pages, and the content of a page. With pipeline parallelism,
     a worker may have no layers of some groups.
@@ -93,9 +93,9 @@ def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]
         caches[CacheId(SEGMENT_GROUPS, number)] = CachePages(piece, pages_per_block)
 
     for group in [*groups.states, *groups.windows]:
-        pieces = _divide([tensors[group]], [groups.checkpoint_pages_max(group)])
+        pieces = _divide([tensors[group]], [groups.snapshot_pages_max(group)])
         for number, piece in enumerate(pieces):
-            # The number of pages differs between checkpoints, so each page is a block of this cache.
+            # The number of pages differs between snapshots, so each page is a block of this cache.
             caches[CacheId(group, number)] = CachePages(piece, pages_per_block=[1])
     return caches
 

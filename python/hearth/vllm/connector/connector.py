@@ -207,7 +207,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """
         super().bind_kv_cache_manager(kv_cache_manager)
         if self._scheduler:
-            self._scheduler.own_cache.manager = kv_cache_manager
+            self._scheduler.gpu_cache.manager = kv_cache_manager
 
     def on_new_request(self, request: "Request") -> None:
         """Records a request, and whether a prefill engine has its prompt. vLLM calls this when it adds the request."""

@@ -20,9 +20,9 @@ class LayerGroups:
     in_segments: list[int]
     """The groups that attend to the most tokens, which usually is all of them."""
     windows: dict[int, Window]
-    """The groups with a shorter window. They are stored in checkpoints."""
+    """The groups with a shorter window. They are stored in snapshots."""
     states: list[int]
-    """The groups with a state, such as Mamba's. They are stored in checkpoints."""
+    """The groups with a state, such as Mamba's. They are stored in snapshots."""
     page_tokens: dict[int, int]
     """The number of tokens in a page of each group."""
     draft_windows: list[int]
@@ -34,8 +34,8 @@ class LayerGroups:
         return lcm(*self.page_tokens.values())
 
     @property
-    def needs_checkpoints(self) -> bool:
-        """Whether a prompt can be continued only at a checkpoint."""
+    def needs_snapshots(self) -> bool:
+        """Whether a prompt can be continued only at a snapshot."""
         return bool(self.windows or self.states)
 
     def pages_per_block(self, group: int) -> int:
@@ -50,12 +50,12 @@ class LayerGroups:
         end_page = ceil(end / self.page_tokens[group])
         first_token = self.windows[group].first_token(end)
         first_page = first_token // self.page_tokens[group]
-        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a checkpoint is found only
+        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a snapshot is found only
         # if all of its parts are stored.
         return range(min(first_page, end_page - 1), end_page)
 
-    def checkpoint_pages_max(self, group: int) -> int:
-        """Returns the greatest number of pages that a checkpoint has of a group with a window or a state."""
+    def snapshot_pages_max(self, group: int) -> int:
+        """Returns the greatest number of pages that a snapshot has of a group with a window or a state."""
         if group not in self.windows:
             # A state has one page.
             return 1
@@ -94,7 +94,7 @@ class BlockGeometry:
 
     @property
     def has_tails(self) -> bool:
-        """Whether a checkpoint can lie within a segment. Every checkpoint then has the blocks of its last segment, its *tail*."""
+        """Whether a snapshot can lie within a segment. Every snapshot then has the blocks of its last segment, its *tail*."""
         return self.match_tokens < self.segment_tokens
 
     def hashed_tokens(self, request: "Request") -> int:

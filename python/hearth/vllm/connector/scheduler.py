@@ -5,7 +5,7 @@
 1. `add`, at its arrival, and `loadable_tokens`, in each step once it is first in vLLM's queue. Its `LoadMachine` then looks the
    prompt up, and claims what is missing.
 2. `plan_load`, when vLLM has allocated its pages. The next plan starts the load, and `take_output` receives its end.
-3. `plan`, for each step. Its `SaveMachine` declares the computed segments and checkpoints due.
+3. `plan`, for each step. Its `SaveMachine` declares the computed segments and snapshots due.
 4. `finish_step`, with the output of each step. The workers store the saves of a step only if it has no NaN.
 5. `forget`, at its end.
 """
@@ -30,9 +30,9 @@ from ...engine.interface import Guard, UnsupportedError
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.layouts import EngineLayout
 from ...engine.traces import traceparent_of
-from ...patches.table import VLLM_CHECKPOINTS
+from ...patches.table import VLLM_SNAPSHOTS
 from ..control_calls import ControlCalls
-from ..internals.requests import hints_of, keep_checkpoint, kept_checkpoint, must_skip_store
+from ..internals.requests import hints_of, keep_snapshot, kept_snapshot, must_skip_store
 from ..internals.routed_experts import limit_of_loads
 from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing
 from ..requests.adapters import adapter_of, has_adapter, was_adapter_replaced
@@ -49,6 +49,7 @@ from .metrics import HearthStats
 from .plan import TransferPlan, WorkerReport
 from .scheduling.calls.claims import Claims
 from .scheduling.calls.lookups import Lookups
+from .scheduling.gpu_cache import GpuCacheView
 from .scheduling.loads.admission import LoadAdmission
 from .scheduling.loads.planner import LoadPlanner
 from .scheduling.loads.waiting_prompts import WaitingPrompts
@@ -57,7 +58,6 @@ from .scheduling.machines.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.machines.load_machine import LoadMachine, LoadRules
 from .scheduling.machines.save_machine import Waiting
 from .scheduling.machines.steps import STEPS_MAX, EngineSteps, ScheduledRequests, Step
-from .scheduling.own_cache import OwnCache
 from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import TrackedRequest
 from .scheduling.saves.finished_requests import FinishedRequests
@@ -103,7 +103,7 @@ class Scheduler:
         `guard` receives the errors of the patches. `in_multi_connector` is whether the connector is in a `MultiConnector`,
         whose other members may deliver blocks.
         """
-        VLLM_CHECKPOINTS.check()
+        VLLM_SNAPSHOTS.check()
         self._config = config
         self._settings = settings
         self._control_calls = control_calls
@@ -149,7 +149,7 @@ class Scheduler:
             parts.callback(observe_step_outputs(self.finish_step, guard).remove)
             self._nan_reports = NanReports(self._identity, self._reporter, self._reject_requests)
             self._parts = parts.pop_all()
-        self.own_cache = OwnCache(self._shape, self._identity)
+        self.gpu_cache = GpuCacheView(self._shape, self._identity)
         self._counter = PromptCounter(self._reporter, self._cost.compute)
 
     @property
@@ -264,9 +264,9 @@ class Scheduler:
         if not self._shape.requests_states:
             if start % self._shape.groups.block_tokens != 0:
                 # After this load, vLLM could not keep a right state at a position of its own choice either.
-                keep_checkpoint(tracked.request, 0)
+                keep_snapshot(tracked.request, 0)
             return
-        tracked.save.cached_branch = kept_checkpoint(tracked.request)
+        tracked.save.cached_branch = kept_snapshot(tracked.request)
         # vLLM then keeps the loaded state for other requests, which would otherwise all load it again.
         is_loaded_state_shared = start > 0 and tracked.save.cached_branch == start
         if self._sharing and self._may_save(tracked) and not is_loaded_state_shared:
@@ -486,7 +486,7 @@ class Scheduler:
             self._weights.record_prompt(request, is_stale=tracked.save.is_stale)
         if tracked.save.cached_branch is not None:
             # vLLM now decides from this position which states of its own cache are superseded.
-            keep_checkpoint(request, tracked.save.cached_branch or tracked.load.summary.branch)
+            keep_snapshot(request, tracked.save.cached_branch or tracked.load.summary.branch)
         if self._sharing:
             self._sharing.loads.shared.remove(tracked)
             self._sharing.finished_requests.add(tracked)
@@ -562,8 +562,8 @@ class Scheduler:
         lookups = Lookups(store, self._steps, lookup_timeout_ms)
         claims = Claims(store, lookups, SharedPrefill(self._cost, step_tokens, lookup_timeout_ms, store.geometry.segment_tokens))
         staging = StagingBudget(store, self._stats, self._reporter)
-        loads = LoadPlanner(store, lookups, claims, self.own_cache, self._admission, self._identity)
-        saves = SavePlanner(store, lookups, claims, self.own_cache, staging, self._identity)
+        loads = LoadPlanner(store, lookups, claims, self.gpu_cache, self._admission, self._identity)
+        saves = SavePlanner(store, lookups, claims, self.gpu_cache, staging, self._identity)
         hints = self._parts.enter_context(closing(FinishedHints(self._settings.save_timeout_ms, self._reporter.set_problem)))
         self._sharing = Sharing(store, lookups, claims, loads, saves, staging, FinishedRequests(store, hints))
 
@@ -573,7 +573,7 @@ class Scheduler:
         self._identity.rebuild()
 
     def _use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
-        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and checkpoints."""
+        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and snapshots."""
         if self._sharing is None:
             return []
         # Keys do not depend on the origin, so a recent save under the former layout would suppress one under the new layout.

@@ -3,10 +3,10 @@
 A *segment* has the layers that attend to all tokens for some consecutive blocks of the engine, under the hash of the last one.
 It has one part for each distinct shard, or several if one would be too large.
 
-A prompt rarely ends with a segment. So a *checkpoint* has everything else that a request needs to continue at one position: for
+A prompt rarely ends with a segment. So a *snapshot* has everything else that a request needs to continue at one position: for
 each shard the blocks since the start of the last segment, of which the last may be partly filled, and its windows, and the
-states of each worker. Segments and checkpoints share their layout and their number of parts, of which they may use only the
-first ones. So one claim can wait for the segments of a prompt and then for its checkpoint.
+states of each worker. Segments and snapshots share their layout and their number of parts, of which they may use only the
+first ones. So one claim can wait for the segments of a prompt and then for its snapshot.
 """
 
 from collections.abc import Sequence
@@ -22,8 +22,8 @@ from ...layout import Layout
 from ..layout import WorkerRank, WorkerRegistration
 from .geometry import BlockGeometry
 
-CHECKPOINT_PREFIX = b"c"
-"""Distinguishes the key of a checkpoint from that of a segment with the same end."""
+SNAPSHOT_PREFIX = b"c"
+"""Distinguishes the key of a snapshot from that of a segment with the same end."""
 
 RanksByPart = dict[tuple[WorkerRank, CacheId], list[WorkerRank]]
 """The ranks that have the data of each distinct part, by the first of these ranks and the cache."""
@@ -38,7 +38,7 @@ class SegmentFormat:
     segment_parts: int
     """Number of the parts that a segment uses."""
     window_and_state_parts: int
-    """Number of a checkpoint's parts that have a window or a state. The parts with the blocks of its last segment follow them."""
+    """Number of a snapshot's parts that have a window or a state. The parts with the blocks of its last segment follow them."""
     parts: dict[tuple[WorkerRank, CacheId], WorkerPart]
     """The part of each cache of each worker."""
 
@@ -53,19 +53,19 @@ class SegmentFormat:
             UnsupportedError: There are too many parts.
         """
         in_segments: RanksByPart = {}
-        in_checkpoints: RanksByPart = {}
+        in_snapshots: RanksByPart = {}
         for worker in workers:
             first_replica = _first_replica(worker)
             for cache in worker.segment_caches:
                 in_segments.setdefault((first_replica, cache), []).append(worker.rank)
             for cache in worker.window_caches:
-                in_checkpoints.setdefault((first_replica, cache), []).append(worker.rank)
+                in_snapshots.setdefault((first_replica, cache), []).append(worker.rank)
             # `replicas` concerns only layers with attention, so each worker stores its own states.
             for cache in worker.state_caches:
-                in_checkpoints[worker.rank, cache] = [worker.rank]
-        if len(in_segments) + len(in_checkpoints) > PARTS_MAX:
+                in_snapshots[worker.rank, cache] = [worker.rank]
+        if len(in_segments) + len(in_snapshots) > PARTS_MAX:
             raise UnsupportedError(f"the workers have more than {PARTS_MAX} shards, windows and states", "use fewer ranks")
-        parts = _number_parts(in_segments) | _number_parts(in_checkpoints)
+        parts = _number_parts(in_segments) | _number_parts(in_snapshots)
 
         # Pipeline stages may differ in their number of layers, and a segment must not be too long for any of them. A stage
         # without layers in segments sets no limit.
@@ -76,11 +76,11 @@ class SegmentFormat:
         first_layout = workers[0].layout
         layout = replace(first_layout, block_tokens=segment_blocks * first_layout.block_tokens, page_order=workers_digest)
         geometry = BlockGeometry(hash_tokens, match_tokens, first_layout.block_tokens, layout.block_tokens)
-        return cls(layout, geometry, segment_parts=len(in_segments), window_and_state_parts=len(in_checkpoints), parts=parts)
+        return cls(layout, geometry, segment_parts=len(in_segments), window_and_state_parts=len(in_snapshots), parts=parts)
 
     @property
-    def checkpoint_parts(self) -> int:
-        """Number of the parts that a checkpoint uses; 0 if segments have everything."""
+    def snapshot_parts(self) -> int:
+        """Number of the parts that a snapshot uses; 0 if segments have everything."""
         if self.geometry.has_tails:
             return self.window_and_state_parts + self.segment_parts
         return self.window_and_state_parts
@@ -88,26 +88,26 @@ class SegmentFormat:
     @property
     def part_count(self) -> int:
         """Number of the parts in every key."""
-        return max(self.checkpoint_parts, self.segment_parts)
+        return max(self.snapshot_parts, self.segment_parts)
 
     def client_for(
         self, client: AdapterClient, origin: BlockOrigin, *, is_checkpoint: bool, part: int | None = None
     ) -> AdapterClient:
-        """Returns a client with the connections of `client` for the segments or the checkpoints of one origin.
+        """Returns a client with the connections of `client` for the segments or the snapshots of one origin.
 
-        Its calls concern only the part with the index `part`, or by default all parts that a segment or a checkpoint uses.
+        Its calls concern only the part with the index `part`, or by default all parts that a segment or a snapshot uses.
         """
         client = client.with_layout(with_origin(self.layout, origin))
         if part is not None:
             return client.with_parts(self.part_count, part)
-        used_parts = self.checkpoint_parts if is_checkpoint else self.segment_parts
+        used_parts = self.snapshot_parts if is_checkpoint else self.segment_parts
         return client.with_parts(self.part_count, range(used_parts))
 
     def client_for_transfer(self, client: AdapterClient, transfer: SegmentTransfer, part: WorkerPart) -> AdapterClient:
         """Returns the client with which a worker loads or saves its `part` of a transfer, under the trace of the request."""
         index = part.index
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
-            # In a checkpoint, the parts with the last blocks follow those with windows and states.
+            # In a snapshot, the parts with the last blocks follow those with windows and states.
             index += self.window_and_state_parts
         client = self.client_for(client, transfer.origin, is_checkpoint=transfer.is_checkpoint, part=index)
         if transfer.kind != "segment":
@@ -117,21 +117,21 @@ class SegmentFormat:
     def key_series(self, origin: BlockOrigin) -> list[KeySeries]:
         """Describes at which positions of a prompt the keys of one origin are, so that the router can compute them.
 
-        There is one series for segments, and one for checkpoints if the model has any.
+        There is one series for segments, and one for snapshots if the model has any.
         """
         layout_id = with_origin(self.layout, origin).id.hex()
         segments = KeySeries(layout_id, self.layout.block_tokens, parts=self.part_count, stored_parts=self.segment_parts)
-        if not self.checkpoint_parts:
+        if not self.snapshot_parts:
             return [segments]
-        checkpoints = replace(
+        snapshots = replace(
             segments,
             tokens=self.geometry.match_tokens,
-            stored_parts=self.checkpoint_parts,
+            stored_parts=self.snapshot_parts,
             is_checkpoint=True,
             is_optional=not self.window_and_state_parts,
-            key_prefix=CHECKPOINT_PREFIX.hex(),
+            key_prefix=SNAPSHOT_PREFIX.hex(),
         )
-        return [segments, checkpoints]
+        return [segments, snapshots]
 
 
 def _first_replica(worker: WorkerRegistration) -> WorkerRank:

@@ -96,7 +96,7 @@ class Worker:
                 registration.block_bytes += pages.block_bytes
             elif cache.group in groups.windows:
                 registration.window_caches.append(cache)
-                registration.window_bytes += pages.block_bytes * groups.checkpoint_pages_max(cache.group)
+                registration.window_bytes += pages.block_bytes * groups.snapshot_pages_max(cache.group)
             else:
                 registration.state_caches.append(cache)
                 registration.state_bytes += pages.block_bytes
@@ -140,7 +140,7 @@ class Worker:
             if cache.group == SEGMENT_GROUPS:
                 parts.append((pages, self.registration.segment_blocks))
             else:
-                parts.append((pages, groups.checkpoint_pages_max(cache.group)))
+                parts.append((pages, groups.snapshot_pages_max(cache.group)))
         part_sizes = [pages.block_bytes * key_blocks for pages, key_blocks in parts]
         sizes = StagingSizes.of_parts(self._settings, part_sizes)
 
@@ -169,11 +169,11 @@ class Worker:
         step_bytes = step_blocks * self.registration.block_bytes
         # The blocks of a step are held until its output has shown no NaN.
         held_steps = self._config.max_concurrent_batches
-        # Besides, each running request may complete a segment and a checkpoint.
-        needed_bytes = (STEPS_IN_FLIGHT + held_steps) * step_bytes + limits.max_num_seqs * sizes.segment_and_checkpoint_bytes
+        # Besides, each running request may complete a segment and a snapshot.
+        needed_bytes = (STEPS_IN_FLIGHT + held_steps) * step_bytes + limits.max_num_seqs * sizes.segment_and_snapshot_bytes
         save_bytes = min(sizes.save_bytes, pinned_size(needed_bytes))
         # The worker saves only its share of a step.
-        own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_checkpoint_bytes
+        own_step_bytes = step_bytes // self.registration.replicas + sizes.segment_and_snapshot_bytes
         batch_bytes = min(own_step_bytes, batch_bytes_max, save_bytes)
         # A part is never divided between two copies, so a copy must hold the largest part, whatever the other limits are.
         return replace(sizes, save_bytes=save_bytes, save_batch_bytes=max(sizes.part_bytes_max, batch_bytes))

@@ -155,7 +155,7 @@ def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
 
 
 def stops_at_pages_after_partial_hits() -> bool:
-    """Returns whether `keep_checkpoint` is safe for a request that continues within the page of a state.
+    """Returns whether `keep_snapshot` is safe for a request that continues within the page of a state.
 
     vLLM 0.32 would end a step of that request within a later page, and could take its state for that at the end of the page.
     """

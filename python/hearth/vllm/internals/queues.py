@@ -7,7 +7,7 @@ from typing import Any, Self
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.request import Request
 
-from ...engine.reports.state import EngineLoad
+from ...engine.reports.state import EngineUtilization
 from .owners import is_stepped_by_caller
 from .requests import is_loading
 
@@ -15,7 +15,7 @@ EMPTY_STEP_SECONDS = 0.001
 """The pause after a step without tokens, in which the threads of transfers get the interpreter's lock. vLLM has the same."""
 
 
-def load_of(scheduler: Any, block_tokens: int) -> EngineLoad | None:
+def load_of(scheduler: Any, block_tokens: int) -> EngineUtilization | None:
     """Returns the requests in a scheduler; `None` if it is not constructed yet or has ended. Any thread may call this."""
     # If a release lacks this name, the router treats the load as unknown, and no answer changes.
     if not hasattr(scheduler, "requests"):
@@ -24,7 +24,7 @@ def load_of(scheduler: Any, block_tokens: int) -> EngineLoad | None:
     requests: list[Request] = list(scheduler.requests.copy().values())
     unfinished = [request for request in requests if not request.is_finished()]
     prefills = [request for request in unfinished if request.num_output_tokens == 0]
-    return EngineLoad(
+    return EngineUtilization(
         waiting_requests=len(prefills),
         waiting_tokens=sum(max(1, request.num_prompt_tokens - request.num_computed_tokens) for request in prefills),
         running_sequences=len(unfinished) - len(prefills),

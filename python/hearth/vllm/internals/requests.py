@@ -40,7 +40,7 @@ def omits_last_state(request: Request, hash_tokens: int) -> bool:
     return request.num_tokens % hash_tokens == 0 and not exists(VLLM_SINCE_0_32)
 
 
-def keep_checkpoint(request: Request, tokens: int) -> None:
+def keep_snapshot(request: Request, tokens: int) -> None:
     """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its own cache, for other requests.
 
     By default, vLLM keeps only those at the end of the prompt.
@@ -48,8 +48,8 @@ def keep_checkpoint(request: Request, tokens: int) -> None:
     request.shared_prefix_boundary = tokens
 
 
-def kept_checkpoint(request: Request) -> int:
-    """Returns the position of `keep_checkpoint`. Before it asks a connector about a request, vLLM sets that position to where the
+def kept_snapshot(request: Request) -> int:
+    """Returns the position of `keep_snapshot`. Before it asks a connector about a request, vLLM sets that position to where the
     prompt leaves its own cache, or to 0.
     """
     return request.shared_prefix_boundary

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.request import Request
 
+from ...engine.identity.engine_cache import CachedPrompts
 from ...engine.identity.identity import EngineIdentity
-from ...engine.identity.own_cache import CachedPrompts
 from ...engine.reports.causes import EngineProblem
 from ...engine.reports.reporter import EngineReporter
 from ..internals.owners import creating_scheduler

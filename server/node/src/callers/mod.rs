@@ -2,11 +2,11 @@
 //! [`hearth_daemon::http`] limits their connections.
 
 mod access;
-mod call_turns;
+mod call_permits;
 mod command_log;
 
 pub(crate) use access::{AccessControl, AccessError, client_call, is_node_call};
 #[cfg(test)]
 pub(crate) use access::{CALLS, has_access};
-pub(crate) use call_turns::{CallTurns, take_turns};
+pub(crate) use call_permits::{CallPermits, take_turns};
 pub(crate) use command_log::log_commands;

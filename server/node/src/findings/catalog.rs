@@ -549,7 +549,7 @@ pub(super) const PROMPTS_UNUSABLE: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "Engines compute prompts that are stored",
-    fix: "these prompts lack a checkpoint of the model's windows or states. If the eviction age in `hearth \
+    fix: "these prompts lack a snapshot of the model's windows or states. If the eviction age in `hearth \
           status` is short, add capacity. If the engines skip saves, raise their `staging_bytes`. Otherwise \
           report the model and the flags of the engine as a bug",
 };

@@ -38,7 +38,7 @@ pub(crate) use self::certificates::CertificateFacts;
 pub use self::certificates::format_expiry;
 pub(crate) use self::discards::Discards;
 pub(crate) use self::observer::{NodeObserver, StartFacts, describe_metrics};
-pub use self::summary::{StatusAnswer, summarize};
+pub use self::summary::{StatusResponse, summarize};
 pub use self::wear::DRIVE_WRITES_PER_DAY_MAX;
 
 /// Number of items that a message names. A large cluster can have hundreds with the same problem.

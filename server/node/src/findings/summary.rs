@@ -17,13 +17,13 @@ const EVALUATED_PUT_BYTES_MIN: f64 = (64 << 20) as f64;
 const EXPECTED_WRITE_CAUSES: [WriteCause; 3] = [WriteCause::Puts, WriteCause::Replicas, WriteCause::Moves];
 
 /// A node with its status, or with the reason why it did not answer.
-pub type StatusAnswer<'a> = (&'a v1::Node, Result<&'a v1::ReadStatusResponse, String>);
+pub type StatusResponse<'a> = (&'a v1::Node, Result<&'a v1::ReadStatusResponse, String>);
 
 /// Returns one finding for each code, errors first. The facts of a finding about single nodes name these nodes.
 ///
 /// Three findings are added that no node can observe itself: nodes that do not answer, nodes of different versions, and
 /// the ratio of all writes to all puts.
-pub fn summarize(answers: &[StatusAnswer<'_>]) -> Vec<v1::Finding> {
+pub fn summarize(answers: &[StatusResponse<'_>]) -> Vec<v1::Finding> {
     let mut silent_nodes = Vec::new();
     let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut reports_by_code: BTreeMap<&str, Vec<(&v1::Node, &v1::Finding)>> = BTreeMap::new();

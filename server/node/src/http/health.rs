@@ -85,8 +85,8 @@ impl NodeHealth {
     /// Returns the port of the gRPC services, once the cluster lists this node.
     pub(crate) fn listen_port(&self) -> Option<u16> {
         let cluster = &self.parts.get()?.cluster;
-        let own_node = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
-        hearth_text::address::split(&own_node.control_address)?.1
+        let local_node = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
+        hearth_text::address::split(&local_node.control_address)?.1
     }
 
     /// Whether a Raft group has panicked, from which only a restart of the process recovers. `/livez` then fails.

@@ -15,7 +15,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use hearth_daemon::http::{HttpPeer, OwnHosts, refuse_web_pages};
+use hearth_daemon::http::{AllowedHosts, HttpPeer, refuse_web_pages};
 use hearth_daemon::telemetry::{LogLevel, without_names};
 use hearth_router_service::Routing;
 use hearth_service_common::grpc::request::CallerNamespace;
@@ -44,7 +44,7 @@ pub(crate) struct HttpState {
     pub(crate) console: Console,
     pub(crate) routing: Routing,
     pub(crate) access: AccessControl,
-    pub(crate) hosts: OwnHosts,
+    pub(crate) hosts: AllowedHosts,
     /// Runs all handlers except those of health probes.
     pub(crate) handler_threads: Handle,
 }

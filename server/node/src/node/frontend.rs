@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use hearth_daemon::http::OwnHosts;
+use hearth_daemon::http::AllowedHosts;
 use hearth_daemon::telemetry::metrics_builder;
 use hearth_proto::limits::FILE_CHECK_INTERVAL;
 use hearth_router_service::Routing;
@@ -73,7 +73,7 @@ impl Frontend {
             console: Console::default(),
             routing: Routing::new(config.router_memory_bytes, threads.router.handle().clone(), stop.clone()),
             access: AccessControl::default(),
-            hosts: OwnHosts::new(config.own_hosts()),
+            hosts: AllowedHosts::new(config.own_hosts()),
             handler_threads: threads.handlers.handle().clone(),
         };
         let frontend = Self {
@@ -145,7 +145,7 @@ async fn follow_counters(state: HttpState, stop: CancellationToken) -> Result<()
 /// Applies changes of the settings file until `stop` is cancelled.
 async fn follow_settings(
     started_with: Config,
-    hosts: OwnHosts,
+    hosts: AllowedHosts,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
     let mut log_level = started_with.log_level.clone();

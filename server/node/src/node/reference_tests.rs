@@ -220,7 +220,8 @@ fn findings_page_is_current() {
 
 #[test]
 fn every_finding_in_an_alert_exists() {
-    let alerts = std::fs::read_to_string("../../deploy/alerts.yml").expect("the alerts are in the repository");
+    let alerts =
+        std::fs::read_to_string("../../deploy/alerts.yml").expect("the alerts are in the repository");
     for selector in alerts.split("hearth_finding{code=").skip(1) {
         let codes = selector.split('"').nth(1).expect("the codes are in quotes");
         for code in codes.split('|') {

@@ -25,7 +25,7 @@ use tonic::service::Routes;
 use super::block_service::{StoreService, durable_budget};
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
-use crate::callers::{AccessControl, CallTurns, is_node_call, log_commands, take_turns};
+use crate::callers::{AccessControl, CallPermits, is_node_call, log_commands, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::peers::DataPortProbe;
@@ -282,7 +282,7 @@ pub(super) fn serve_grpc(
     };
     let authorize = middleware::from_fn_with_state(access.clone(), auth::authorize);
     let explain = middleware::from_fn(unknown_method::explain);
-    let admit = middleware::from_fn_with_state(Arc::new(CallTurns::new()), take_turns);
+    let admit = middleware::from_fn_with_state(Arc::new(CallPermits::new()), take_turns);
     let trace = middleware::from_fn(trace_calls);
     let log = middleware::from_fn_with_state(access.clone(), log_commands);
     // A request passes these layers from left to right.

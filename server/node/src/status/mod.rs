@@ -18,7 +18,7 @@ pub use self::models::{ModelStatus, TokenCounts};
 pub use self::nodes::{NodeStatus, StoreTotals, TierTotals, capacity_tier, node_json, role_name, state_name};
 pub use self::reading::Reading;
 use crate::NamespaceTotals;
-use crate::findings::{self, ROUTER_SILENT, StatusAnswer};
+use crate::findings::{self, ROUTER_SILENT, StatusResponse};
 
 /// Why a tenant has no numbers of the nodes, which include those of other tenants.
 const NEEDS_ROLE: &str = "the numbers of the whole cache need a certificate with the role reader or operator";
@@ -119,7 +119,7 @@ fn member_count(nodes: &[NodeStatus]) -> usize {
 }
 
 /// Returns the responses of the nodes that were asked.
-fn responses_of(nodes: &[NodeStatus]) -> Vec<StatusAnswer<'_>> {
+fn responses_of(nodes: &[NodeStatus]) -> Vec<StatusResponse<'_>> {
     let mut responses = Vec::new();
     for each in nodes {
         if let Some(response) = &each.response {

@@ -6,7 +6,7 @@ use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NodeId, Urgency, v1};
-use hearth_store::{Lease, RankedBlock};
+use hearth_store::{AgedBlock, Lease};
 use tokio::time::Instant;
 
 /// A copy that is ready to be sent.
@@ -19,7 +19,7 @@ pub struct OutgoingCopy {
     /// What the receiver waits for before it answers.
     pub ack: AckLevel,
     /// The block with its rank.
-    pub block: RankedBlock,
+    pub block: AgedBlock,
     /// Its bytes.
     pub lease: Lease,
 }
@@ -106,7 +106,7 @@ pub trait Host: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<CopyAck, BlockStatus>> + Send;
 
-    /// Calls [`RankExchange::update_ranks`](crate::RankExchange::update_ranks) on another node. Returns the positions of
+    /// Calls [`EvictionRankExchange::update_ranks`](crate::EvictionRankExchange::update_ranks) on another node. Returns the positions of
     /// the blocks that the target does not store.
     fn update_ranks(
         &self,

@@ -37,7 +37,7 @@ pub use copies::prefetch::{PrefetchTarget, Prefetcher};
 pub use counters::{ReplicationCounters, SharedCount};
 pub use host::{CopyAck, CopyRequest, Host, OutgoingCopy};
 pub use node::{HitRates, PoolNode, PoolUsage, SpaceReports};
-pub use ranks::{RankExchange, RetainOutcome};
+pub use ranks::{EvictionRankExchange, RetainOutcome};
 
 /// Largest number of blocks in one call between nodes.
 pub const CALL_BLOCKS_MAX: usize = hearth_proto::limits::FETCH_BLOCKS_MAX;

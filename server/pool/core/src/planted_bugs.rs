@@ -1,6 +1,6 @@
 //! Planted bugs of transfers and ranks, for `chaos/tests/planted_bugs.rs`.
 
-use hearth_store::RankedBlock;
+use hearth_store::AgedBlock;
 
 hearth_proto::planted_bugs! {
     /// The source of a move releases a block before the directory lists it on the target.
@@ -16,7 +16,7 @@ hearth_proto::planted_bugs! {
 }
 
 /// Resets the idle time of a block, as if it had just been used. This is the mistake of [`PlantedBug::RankNotSent`].
-pub(crate) fn as_just_used(mut block: RankedBlock) -> RankedBlock {
+pub(crate) fn as_just_used(mut block: AgedBlock) -> AgedBlock {
     block.rank.idle_ms = 0;
     block
 }

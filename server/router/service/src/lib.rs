@@ -35,7 +35,7 @@
 //! | `StoreLookup`, `MissCauses` | read the directory, and the eviction records of this node |
 //! | `EngineReports` | owns the engine table, and passes measurements to the fleet |
 //! | `RecentUsage`, `RouterMetrics` | count requests for the console and for Prometheus |
-//! | `OwnNode` | gives access to the cluster, the store and the clock of this node |
+//! | `LocalNode` | gives access to the cluster, the store and the clock of this node |
 //!
 //! # Modules
 //!
@@ -90,7 +90,7 @@ pub use self::ingest::RunningEngine;
 use self::ingest::{EngineReports, Registry};
 use self::metrics::RouterMetrics;
 pub use self::metrics::describe_metrics;
-use self::node::OwnNode;
+use self::node::LocalNode;
 pub use self::node::{EvictionSource, HintTarget, PrefetchCall};
 use self::tenancy::Fleets;
 use self::usage::RecentUsage;
@@ -102,7 +102,7 @@ const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
 /// The interface of the router to its node. It creates and connects the parts of the router. Clones share the parts.
 #[derive(Clone)]
 pub struct Routing {
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     fleets: Arc<Fleets>,
     metrics: Arc<RouterMetrics>,
@@ -167,7 +167,7 @@ impl Routing {
         let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
         let catalog = Arc::new(Catalog::new(CatalogSettings::new(bytes_max, random_seed)));
         let fleets = Arc::new(Fleets::default());
-        let node = Arc::new(OwnNode::new());
+        let node = Arc::new(LocalNode::new());
         let metrics = Arc::new(RouterMetrics::new(Arc::clone(&node), bytes_max));
         let usage = Arc::new(RecentUsage::new(Arc::clone(&node)));
         let dumps = Dumps::new(Arc::clone(&catalog), stop.clone());

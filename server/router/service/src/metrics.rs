@@ -15,7 +15,7 @@ use hearth_text::name::metric_label;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::served_name;
 
@@ -26,7 +26,7 @@ const LABELLED_NAMESPACES_MAX: usize = 64;
 pub(crate) struct RouterMetrics {
     lookup_seconds: &'static LatencyHistogram,
     place_seconds: &'static LatencyHistogram,
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     /// Each namespace has its own labels, so that no tenant can use up those of the others.
     models: Mutex<BTreeMap<NamespaceId, BoundedLabel<String>>>,
     /// The partitions whose gauges were set last, each with the label of its model.
@@ -35,7 +35,7 @@ pub(crate) struct RouterMetrics {
 }
 
 impl RouterMetrics {
-    pub(crate) fn new(node: Arc<OwnNode>, catalog_bytes_max: usize) -> Self {
+    pub(crate) fn new(node: Arc<LocalNode>, catalog_bytes_max: usize) -> Self {
         Self {
             lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
             place_seconds: PLACE_SECONDS.register(&[]),

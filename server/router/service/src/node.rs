@@ -51,7 +51,7 @@ pub struct PrefetchCall {
 }
 
 /// The node of this process. It serves HTTP before it has joined a cluster, so the cluster is absent at first.
-pub(crate) struct OwnNode {
+pub(crate) struct LocalNode {
     pub(crate) clock: Clock,
     cluster: OnceLock<Cluster>,
     /// Set together with `cluster`, as is `hint_target`.
@@ -59,7 +59,7 @@ pub(crate) struct OwnNode {
     hint_target: OnceLock<Box<dyn HintTarget>>,
 }
 
-impl OwnNode {
+impl LocalNode {
     pub(crate) fn new() -> Self {
         Self {
             clock: Clock::start(),

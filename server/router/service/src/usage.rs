@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use serde::Serialize;
 
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::partition_names::served_name;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
@@ -39,14 +39,14 @@ const EXAMPLE_BYTES_MAX: usize = 1 << 20;
 /// Owns the tables, and adds the answered lookups and placements to them.
 pub(crate) struct RecentUsage {
     tables: Mutex<UsageTables>,
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
 }
 
 /// The tables of a router.
 #[derive(Default)]
 struct UsageTables {
-    prefixes: RankedTable<PrefixUsage>,
-    sessions: RankedTable<SessionUsage>,
+    prefixes: TopTable<PrefixUsage>,
+    sessions: TopTable<SessionUsage>,
     examples: BTreeMap<MissReason, MissExample>,
     unretained: Option<UnretainedPrompt>,
 }
@@ -130,7 +130,7 @@ impl UsageTables {
 }
 
 impl RecentUsage {
-    pub(crate) fn new(node: Arc<OwnNode>) -> Self {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
         Self { tables: Mutex::default(), node }
     }
 
@@ -283,7 +283,7 @@ fn truncated<T>(values: &[T], len_max: usize) -> &[T] {
 /// The new row inherits that rank, so a key that becomes frequent stays among keys that were frequent before.
 ///
 /// *Source*: Space-Saving; Metwally, Agrawal and El Abbadi, ICDT 2005.
-struct RankedTable<T>(Vec<UsageRow<T>>);
+struct TopTable<T>(Vec<UsageRow<T>>);
 
 #[derive(Clone, Serialize)]
 struct UsageRow<T> {
@@ -298,7 +298,7 @@ struct UsageRow<T> {
     value: T,
 }
 
-impl<T: Clone> RankedTable<T> {
+impl<T: Clone> TopTable<T> {
     /// Adds `weight` requests to the row of `key`, and returns that row. If the key has no row, `new_value` creates its
     /// value, and the new row may replace another one.
     fn count(
@@ -346,7 +346,7 @@ impl<T: Clone> RankedTable<T> {
     }
 }
 
-impl<T> Default for RankedTable<T> {
+impl<T> Default for TopTable<T> {
     fn default() -> Self {
         Self(Vec::new())
     }
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     fn frequent_key_enters_a_full_table_among_unique_keys() {
-        let mut table = RankedTable::default();
+        let mut table = TopTable::default();
         for key in (0..ROWS_MAX as u64).cycle().take(3 * ROWS_MAX) {
             table.count(key, 1, 0, || ());
         }

@@ -26,7 +26,7 @@ use crate::eviction::EntryHandle;
 
 /// Number of shards of the index. There are many, so that each shard is small and takes little time to grow.
 pub(crate) const SHARDS: usize = 256;
-/// Entries that are allocated together. Each has one bit in a word of [`ChangedRanks`].
+/// Entries that are allocated together. Each has one bit in a word of [`ChangedEvictionRanks`].
 const CHUNK_ENTRIES: usize = u64::BITS as usize;
 
 /// The result for a call that waits until a block is durable.
@@ -114,12 +114,12 @@ const _: () = assert!(size_of::<HostBlock>() <= 64);
 /// The entries of a shard whose ranks have changed, as one bit for each. A change is thus recorded once and is never
 /// dropped, however often it repeats. A bit may outlive its entry, which costs one needless update.
 #[derive(Default)]
-pub(crate) struct ChangedRanks {
+pub(crate) struct ChangedEvictionRanks {
     /// One word for each chunk of entries.
     words: Vec<u64>,
 }
 
-impl ChangedRanks {
+impl ChangedEvictionRanks {
     /// Marks the rank of an entry as changed.
     pub(crate) fn insert(&mut self, handle: EntryHandle) {
         let entry = handle.index() as usize;
@@ -165,9 +165,9 @@ pub(crate) struct Shard {
     /// The part of this shard in the use of each namespace. `nvme_bytes` stays zero, because the evictor counts them.
     pub(crate) namespace_stats: FxHashMap<NamespaceId, NamespaceStats>,
     /// Ranks that the index on disk does not have yet.
-    pub(crate) unsaved_ranks: ChangedRanks,
+    pub(crate) unsaved_ranks: ChangedEvictionRanks,
     /// Ranks that the copies on other nodes do not have yet.
-    pub(crate) unshared_ranks: ChangedRanks,
+    pub(crate) unshared_ranks: ChangedEvictionRanks,
     eviction_history: EvictionHistory,
 }
 
@@ -267,8 +267,8 @@ impl Shard {
             waiters: FxHashMap::default(),
             gets_host: 0,
             namespace_stats: FxHashMap::default(),
-            unsaved_ranks: ChangedRanks::default(),
-            unshared_ranks: ChangedRanks::default(),
+            unsaved_ranks: ChangedEvictionRanks::default(),
+            unshared_ranks: ChangedEvictionRanks::default(),
             eviction_history: EvictionHistory::default(),
         }
     }

@@ -26,7 +26,7 @@ pub use erase::{EraseError, Scrub};
 use get::Promotion;
 pub use get::{GetOutcome, MissReason};
 use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Priority, Retention, TraceParent, Urgency};
-pub use pool::{LastTier, RankedBlock};
+pub use pool::{AgedBlock, LastTier};
 pub use put::{PutMeta, PutOrigin, PutOutcome, RepeatedPut};
 pub use recovery::RecoveryReport;
 use recovery::open::{OpenedStore, StoreThreads};

@@ -57,7 +57,7 @@ pub struct LastTier {
 
 /// A stored block at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RankedBlock {
+pub struct AgedBlock {
     /// The block.
     pub id: BlockId,
     /// Length of its payload in bytes.
@@ -76,7 +76,7 @@ pub struct RankedBlock {
     retention: BlockRetention,
 }
 
-impl RankedBlock {
+impl AgedBlock {
     pub(super) fn of(entry: &IndexEntry, now_us: u64) -> Self {
         let is_transient = entry.is_snapshot() && entry.nvme() == NvmeReplica::Absent;
         Self {
@@ -177,10 +177,10 @@ impl Store {
     }
 
     /// A block with its current rank; `None` if no tier holds it. Does not count as a use.
-    pub fn ranked(&self, id: &BlockId) -> Option<RankedBlock> {
+    pub fn ranked(&self, id: &BlockId) -> Option<AgedBlock> {
         let now_us = self.core().clock.now_us();
         let shard = self.core().index.shard(id);
-        shard.get(id).filter(|entry| entry.is_readable()).map(|entry| RankedBlock::of(entry, now_us))
+        shard.get(id).filter(|entry| entry.is_readable()).map(|entry| AgedBlock::of(entry, now_us))
     }
 
     /// Returns the ids of all blocks in one shard of the index, so that a caller can walk through the store in small
@@ -191,7 +191,7 @@ impl Store {
     }
 
     /// The block that the last tier would evict next; `None` if it can evict none.
-    pub fn next_victim(&self) -> Option<RankedBlock> {
+    pub fn next_victim(&self) -> Option<AgedBlock> {
         let mut victim = None;
         self.preview(|block| {
             victim = Some(block);
@@ -222,8 +222,8 @@ impl Store {
     /// Evicts nothing. The list may exceed `bytes`, because it ends only where the blocks of another request begin.
     /// Pinned and leased blocks are left out, and so are those for which `is_excluded` is true. At most 4,096 blocks are
     /// examined.
-    pub fn coldest(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
-        let mut coldest: Vec<RankedBlock> = Vec::new();
+    pub fn coldest(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<AgedBlock> {
+        let mut coldest: Vec<AgedBlock> = Vec::new();
         let mut listed_bytes = 0;
         self.preview(|block| {
             let begins_another_request = coldest.last().is_some_and(|last| !last.is_used_with(&block));
@@ -282,13 +282,13 @@ impl Store {
 
     /// Removes a block from every tier after it was moved to another node. Returns false and changes nothing if the block
     /// is pinned, or has changed since the snapshot `block` was taken.
-    pub fn release_moved(&self, block: &RankedBlock) -> bool {
+    pub fn release_moved(&self, block: &AgedBlock) -> bool {
         self.remove_unchanged(block, EvictionReason::Moved)
     }
 
     /// Evicts a block from every tier, and records its low rank as the reason. Returns false and changes nothing if the
     /// block is pinned, or has changed since the snapshot `block` was taken.
-    pub fn evict(&self, block: &RankedBlock) -> bool {
+    pub fn evict(&self, block: &AgedBlock) -> bool {
         self.remove_unchanged(block, EvictionReason::LowestRank(block.rank.retention().priority))
     }
 
@@ -405,7 +405,7 @@ impl Store {
 
     /// Returns the blocks that wait for the write budget, in the order of their writes, until their payloads add up to
     /// `bytes`. Blocks for which `is_excluded` is true are left out, and at most 4,096 blocks are examined.
-    pub fn deferred(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<RankedBlock> {
+    pub fn deferred(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<AgedBlock> {
         let Some(nvme) = &self.core().nvme else { return Vec::new() };
         let ids: Vec<BlockId> = match &*nvme.budget.lock() {
             Some(budget) => budget.deferred().take(CHAIN_BLOCKS_MAX).collect(),
@@ -429,11 +429,11 @@ impl Store {
     }
 
     /// Calls `visit` with the blocks of the last tier, in the order of eviction, until it breaks.
-    fn preview(&self, mut visit: impl FnMut(RankedBlock) -> ControlFlow<()>) {
+    fn preview(&self, mut visit: impl FnMut(AgedBlock) -> ControlFlow<()>) {
         let core = &**self.core();
         let now_us = core.clock.now_us();
         let visit_handle = |handle: EntryHandle| {
-            let block = RankedBlock::of(core.index.shard_of(handle).entry(handle), now_us);
+            let block = AgedBlock::of(core.index.shard_of(handle).entry(handle), now_us);
             visit(block)
         };
         match &core.nvme {
@@ -446,7 +446,7 @@ impl Store {
 
     /// Returns up to `count` of the arena's next victims that have no replica on NVMe. The eviction queues of NVMe do not
     /// contain these blocks.
-    fn lowest_only_in_memory(&self, count: usize) -> Vec<RankedBlock> {
+    fn lowest_only_in_memory(&self, count: usize) -> Vec<AgedBlock> {
         let core = &**self.core();
         let now_us = core.clock.now_us();
         let mut lowest = Vec::new();
@@ -458,7 +458,7 @@ impl Store {
             let shard = core.index.shard_of(handle);
             let entry = shard.entry(handle);
             if entry.nvme() == NvmeReplica::Absent {
-                lowest.push(RankedBlock::of(entry, now_us));
+                lowest.push(AgedBlock::of(entry, now_us));
             }
             ControlFlow::Continue(())
         });
@@ -466,10 +466,10 @@ impl Store {
     }
 
     /// Removes a block from every tier, unless it is pinned or has changed since it was ranked. Returns true if it did.
-    fn remove_unchanged(&self, block: &RankedBlock, reason: EvictionReason) -> bool {
+    fn remove_unchanged(&self, block: &AgedBlock, reason: EvictionReason) -> bool {
         let now_us = self.core().clock.now_us();
         let removed = self.core().remove_from_tiers(&block.id, reason, |entry| {
-            !entry.is_pinned() && block.is_unchanged_in(&RankedBlock::of(entry, now_us))
+            !entry.is_pinned() && block.is_unchanged_in(&AgedBlock::of(entry, now_us))
         });
         removed.is_some()
     }

@@ -11,7 +11,7 @@ use hearth_proto::{BlockId, Tier, Urgency};
 use super::get::{
     GetOutcome, Promotion, ReadGuard, SingleFlight, read_record, start_or_join_read, wait_for_read,
 };
-use super::pool::RankedBlock;
+use super::pool::AgedBlock;
 use crate::arena::Lease;
 use crate::error::GetError;
 use crate::eviction::EvictionGoal;
@@ -24,13 +24,13 @@ pub struct BlockCopy {
     /// The bytes.
     pub lease: Lease,
     /// The block at the start of the read, with its rank.
-    pub block: RankedBlock,
+    pub block: AgedBlock,
 }
 
 /// Where the bytes of a copy come from.
 enum CopySource {
-    Host(Lease, RankedBlock),
-    Nvme(SingleFlight, RankedBlock),
+    Host(Lease, AgedBlock),
+    Nvme(SingleFlight, AgedBlock),
     Missing,
 }
 
@@ -98,7 +98,7 @@ fn find_source(core: &Core, id: &BlockId) -> CopySource {
     let now_us = core.clock.now_us();
     let mut shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return CopySource::Missing };
-    let block = RankedBlock::of(shard.entry(handle), now_us);
+    let block = AgedBlock::of(shard.entry(handle), now_us);
     if let Some(host) = shard.host(handle) {
         return CopySource::Host(Lease::new(host, Tier::Host), block);
     }

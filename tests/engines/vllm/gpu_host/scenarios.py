@@ -68,7 +68,7 @@ class Scenarios:
         entries = len(self._store.sizes) / len(PROMPTS)
         stored_bytes = sum(self._store.sizes.values()) / len(PROMPTS)
         yield "entries for a prompt", entries
-        # The checkpoint at the end of a prompt has one further entry for each shard.
+        # The snapshot at the end of a prompt has one further entry for each shard.
         yield "tokens of a shard for an entry", PROMPT_TOKENS / (entries / self._shape.shards - 1)
         yield "stored GB for a prompt", stored_bytes / 1e9
         yield "stored / distinct bytes", stored_bytes / self._shape.distinct_bytes(PROMPT_TOKENS)

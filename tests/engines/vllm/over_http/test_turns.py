@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from conftest import print_engine_flags
-from models import write_checkpoint
+from models import write_snapshot
 from server import Server
 
 from hearth_testkit import Node
@@ -18,7 +18,7 @@ SHORTFALL_TOKENS_MAX = 64
 @pytest.fixture
 def servers(cluster: list[Node], tmp_path: Path) -> Iterator[list[Server]]:
     """A server without Hearth, and two with it."""
-    model = Path(write_checkpoint(tmp_path / "model", seed=1))
+    model = Path(write_snapshot(tmp_path / "model", seed=1))
     hearth_flags = print_engine_flags(cluster).replace("\\\n", " ")
     servers = []
     try:

@@ -319,7 +319,7 @@ def own_node(tmp_path: Path) -> Iterator[Node]:
 
 @pytest.mark.parametrize("model", MODELS)
 def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str):
-    """A checkpoint has the blocks behind the last segment."""
+    """A snapshot has the blocks behind the last segment."""
     first, tokens, (layers, shards) = engine(model), prompt(1_500), MODELS[model]
     loaded = 1_488
     assert first.serve(tokens) == 0
@@ -382,7 +382,7 @@ def test_a_segment_without_one_part_is_a_miss_and_is_stored_again(engine: Callab
     assert [engine("a head for each rank").serve(tokens) for _ in range(2)] == [592, 1_088]
 
 
-def test_a_checkpoint_without_one_state_falls_back_to_an_earlier_one(engine: Callable[..., Engine]):
+def test_a_snapshot_without_one_state_falls_back_to_an_earlier_one(engine: Callable[..., Engine]):
     dying, tokens = engine("states"), prompt(900)
     dying.serve(tokens[:600])
     dying.dead_ranks.add(3)
@@ -390,7 +390,7 @@ def test_a_checkpoint_without_one_state_falls_back_to_an_earlier_one(engine: Cal
     assert engine("states").serve(tokens) == 592
 
 
-def test_a_checkpoint_at_the_end_of_a_lost_segment_leaves_no_gap(engine: Callable[..., Engine]):
+def test_a_snapshot_at_the_end_of_a_lost_segment_leaves_no_gap(engine: Callable[..., Engine]):
     first, tokens = engine("states"), prompt(1_300)
     first.serve(tokens[:1_030])
     client, keys = first.stored_segments(tokens)
@@ -517,7 +517,7 @@ def make_claims_synchronous(ours: Engine) -> None:
 
 
 @pytest.mark.parametrize("tokens", [900, 1_500, 2_000])
-def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_computes(engine, monkeypatch, tokens: int):
+def test_an_engine_waits_for_the_snapshot_of_a_prompt_that_another_one_computes(engine, monkeypatch, tokens: int):
     # Neither a claim nor the wait for it expires during the test.
     monkeypatch.setattr(shared_prefill, "CLAIM_SECONDS_MIN", ANSWER_SECONDS_MAX)
     first, second = (engine("states", lookup_timeout_ms=1_000 * ANSWER_SECONDS_MAX) for _ in range(2))
@@ -635,12 +635,12 @@ def test_the_simulation_of_large_clusters_makes_the_calls_of_a_turn(engine, clus
         "claims": calls["claims"].call_count,
         "lookups_per_rank": (cluster[0].count_lookups() - lookups_before - calls["scheduler"].call_count) / RANKS,
         "put_lookups_per_rank": (cluster[0].count_lookups("put") - put_lookups_before) / RANKS,
-        "demoted_checkpoints": demote.call_count,
+        "demoted_snapshots": demote.call_count,
     }
     assert counts == json.loads((Path(__file__).parents[4] / "chaos/src/scale/turn_calls.json").read_text())
 
 
-def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Callable[..., Engine], monkeypatch):
+def test_a_pin_waits_for_the_snapshot_and_names_only_existing_ones(engine: Callable[..., Engine], monkeypatch):
     ours, jobs, pin, send = engine("states"), [], hearth.Client.submit_pin, SegmentSaver._send
     monkeypatch.setattr(hearth.Client, "submit_pin", lambda *given, **named: jobs.append(pin(*given, **named)) or jobs[-1])
     monkeypatch.setattr(SegmentSaver, "_send", lambda *given: time.sleep(0.3) or send(*given))

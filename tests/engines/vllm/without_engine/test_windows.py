@@ -1,4 +1,4 @@
-"""Models with windows, which continue a prompt only at a checkpoint (ADR 52), and requests that share a load.
+"""Models with windows, which continue a prompt only at a snapshot (ADR 52), and requests that share a load.
 
 The stand-in for the model verifies every page that a model would read.
 """
@@ -18,8 +18,8 @@ from hearth.engine.device.worker_transfers import StagingSizes
 from hearth.engine.settings import DeviceSettings
 from hearth.vllm.connector import caches
 from hearth.vllm.connector.scheduling.machines import steps
-from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointQueue, is_branch
 from hearth.vllm.connector.scheduling.machines.load_states import WaitingForOtherLoad
+from hearth.vllm.connector.scheduling.machines.snapshots import SnapshotQueue, is_branch
 from hearth.vllm.internals.caches import KNOWN_KINDS, SLIDING_KINDS
 from hearth_testkit import until
 
@@ -46,16 +46,16 @@ def finish(ours: Engine, requests: list[Request]) -> None:
     until(lambda: ours.step() or all(request.is_finished() for request in requests), 120)
 
 
-def remove(ours: Engine, tokens: list[int], *, segment: int | None = None, checkpoint_tokens: int | None = None) -> None:
-    """Removes a segment or a checkpoint of a prompt from the store."""
+def remove(ours: Engine, tokens: list[int], *, segment: int | None = None, snapshot_tokens: int | None = None) -> None:
+    """Removes a segment or a snapshot of a prompt from the store."""
     scheduler = ours.scheduler.connector._scheduler
     if segment is not None:
         client, keys = ours.stored_segments(tokens)
         keys = keys[segment : segment + 1]
     else:
         request = ours.add(tokens)
-        client = scheduler._sharing.store.checkpoints
-        keys = scheduler._sharing.store.transfers.checkpoint_keys(scheduler._tracked(request), [checkpoint_tokens])
+        client = scheduler._sharing.store.snapshots
+        keys = scheduler._sharing.store.transfers.snapshot_keys(scheduler._tracked(request), [snapshot_tokens])
         ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     assert client.remove(keys, deadline_ms=10_000) == [True]
     until(lambda: not any(client.exists(keys)))
@@ -95,36 +95,36 @@ def test_a_model_with_only_a_window_loads_the_segments_within_it(engine: MakeEng
 
 
 @pytest.mark.parametrize("model", ["sliding window", "states", "window and states"])
-def test_a_prompt_that_branches_between_checkpoints_saves_one_for_the_next(engine: MakeEngine, model: str):
+def test_a_prompt_that_branches_between_snapshots_saves_one_for_the_next(engine: MakeEngine, model: str):
     system = prompt(600)
     loaded = [engine(model).serve(system + prompt(300)) for _ in range(3)]
     assert loaded == [0, 0, 2 * SEGMENT_TOKENS]
 
 
-def test_a_prompt_that_branches_late_loads_a_periodic_checkpoint(engine: MakeEngine):
-    """A checkpoint of this model has the bytes of 23 blocks, so one follows every six segments."""
+def test_a_prompt_that_branches_late_loads_a_periodic_snapshot(engine: MakeEngine):
+    """A snapshot of this model has the bytes of 23 blocks, so one follows every six segments."""
     tokens = prompt(2_000)
     engine("sliding window").serve(tokens)
     assert engine("sliding window").serve(tokens[:1_700] + prompt(100)) == 6 * SEGMENT_TOKENS
 
 
 @pytest.mark.parametrize("model", ["sliding window", "states"])
-def test_the_end_of_a_retained_range_gets_a_checkpoint(engine: MakeEngine, model: str):
+def test_the_end_of_a_retained_range_gets_a_snapshot(engine: MakeEngine, model: str):
     system = prompt(600)
     action = {"action_type": "kv.retain", "action_version": "1.0", "payload": {"token_end": 600, "priority": 80}}
     engine(model).serve(system + prompt(300), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
     assert engine(model).serve(system + prompt(300)) == 592
 
 
-def test_a_checkpoint_that_was_evicted_before_its_segments_is_saved_again(engine: MakeEngine):
+def test_a_snapshot_that_was_evicted_before_its_segments_is_saved_again(engine: MakeEngine):
     first, tokens = engine("sliding window"), prompt(900)
     first.serve(tokens[:600])
     first.serve(tokens)
-    remove(first, tokens, checkpoint_tokens=896)
+    remove(first, tokens, snapshot_tokens=896)
     assert [engine("sliding window").serve(tokens) for _ in range(2)] == [592, 896]
 
 
-@pytest.mark.parametrize("lost", [{"segment": 0}, {"checkpoint_tokens": 896}], ids=str)
+@pytest.mark.parametrize("lost", [{"segment": 0}, {"snapshot_tokens": 896}], ids=str)
 def test_an_engine_saves_what_the_store_has_lost_from_its_own_cache(engine: MakeEngine, lost: dict[str, int]):
     """The first segment is far behind the window."""
     first, tokens = engine("sliding window"), prompt(900)
@@ -143,14 +143,14 @@ def test_a_released_page_costs_only_its_segment(engine: MakeEngine):
     ours, tokens = engine(step_tokens=1_100), prompt(1_100)
     ours.serve([3])
     scheduler = ours.scheduler.connector._scheduler
-    pages_of = scheduler.own_cache.pages_of
+    pages_of = scheduler.gpu_cache.pages_of
 
     def without_one_page(request: str) -> list[list[int]]:
         pages = pages_of(request)[0][:]
         pages[20] = 0
         return [pages]
 
-    scheduler.own_cache.pages_of = without_one_page
+    scheduler.gpu_cache.pages_of = without_one_page
     ours.serve(tokens)
     client, keys = ours.stored_segments(tokens)
     until(lambda: client.exists(keys) == [True, False, True, True])
@@ -197,7 +197,7 @@ def test_engines_with_other_allocations_share_only_equal_bytes(engine: MakeEngin
 
 
 @pytest.mark.parametrize("part_mib", [[32] + 24 * [64], [12] + 36 * [32]], ids=["Olmo 3 7B", "Llama 4"])
-def test_the_largest_checkpoints_on_one_gpu_fit_into_the_default_staging_memory(part_mib: list[int]):
+def test_the_largest_snapshots_on_one_gpu_fit_into_the_default_staging_memory(part_mib: list[int]):
     sizes = StagingSizes.of_parts(DeviceSettings("127.0.0.1:1"), [size << 20 for size in part_mib])
     assert sizes.save_bytes >= sum(part_mib) << 20
 
@@ -217,8 +217,8 @@ def test_an_unknown_kind_of_cache_is_served_without_the_store(engine: MakeEngine
     assert "the kind of cache SlidingWindow" in caplog.text
 
 
-def test_checkpoints_are_taken_once_and_the_last_one_first():
-    queue = CheckpointQueue(start=10, interval=10, positions=[10, 25, 30, 45])
+def test_snapshots_are_taken_once_and_the_last_one_first():
+    queue = SnapshotQueue(start=10, interval=10, positions=[10, 25, 30, 45])
     assert (queue.next_position, queue.take(19), queue.take(31), queue.next_position) == (20, [], [30, 25, 20], 40)
 
 

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ....engine.jobs.lookup import ChainLookup, LookupRound, RetryingLookup
-from .machines.checkpoints import CheckpointPlaces
+from .machines.snapshots import SnapshotPositions
 from .machines.stored_prompt import StoredPrompt
-from .shared_prefill import PrefillTurn
+from .shared_prefill import PrefillClaim
 
 
 @dataclass
@@ -15,17 +15,17 @@ class RequestLookup:
 
     first: int
     last: int
-    places: CheckpointPlaces
+    places: SnapshotPositions
     segments: ChainLookup
-    checkpoints: ChainLookup | None = None
-    checkpoint_ends: Sequence[int] = ()
+    snapshots: ChainLookup | None = None
+    snapshot_ends: Sequence[int] = ()
     has_further_parts: bool = False
 
     def rounds(self) -> list[LookupRound]:
-        """Returns the one or two rounds that look up the segments and the checkpoints."""
-        if self.checkpoints is None or self.checkpoints.round is self.segments.round:
+        """Returns the one or two rounds that look up the segments and the snapshots."""
+        if self.snapshots is None or self.snapshots.round is self.segments.round:
             return [self.segments.round]
-        return [self.segments.round, self.checkpoints.round]
+        return [self.segments.round, self.snapshots.round]
 
     def calls(self) -> list[RetryingLookup]:
         """Starts the rounds unless that has happened, and returns their calls, so that the caller can wait for them."""
@@ -40,8 +40,8 @@ class RequestLookup:
             self.last,
             self.places,
             self.segments.statuses(),
-            self.checkpoint_ends,
-            self.checkpoints.statuses() if self.checkpoints else (),
+            self.snapshot_ends,
+            self.snapshots.statuses() if self.snapshots else (),
             self.has_further_parts,
         )
 
@@ -54,7 +54,7 @@ class RequestCalls:
     """The lookup for its load, until it has pages."""
     cached_lookup: RequestLookup | None = None
     """The lookup of the blocks that it has found in vLLM's cache, until those that the store lacks are queued for a save."""
-    turn: PrefillTurn | None = None
+    turn: PrefillClaim | None = None
     """Its claim to compute the missing blocks, or its wait for the engine that has claimed them."""
 
     def cancel_lookups(self) -> None:

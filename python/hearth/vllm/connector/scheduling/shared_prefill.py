@@ -39,7 +39,7 @@ FIRST_STEP_SECONDS_MAX = 2
 
 
 @dataclass
-class PrefillTurn:
+class PrefillClaim:
     """The turn of a request to compute the missing blocks of its prompt, or to wait for them."""
 
     client: AdapterClient
@@ -63,8 +63,8 @@ class PrefillTurn:
     load_by: float = 0
     """Until this time, the request repeats a lookup that finds fewer than `stored` blocks. A claim sees only the first part of
     a block, and other workers store their parts a little later."""
-    checkpoint_end: int = 0
-    """The position of the checkpoint whose key is the last of `keys`; 0 if the turn has no checkpoint."""
+    snapshot_end: int = 0
+    """The position of the snapshot whose key is the last of `keys`; 0 if the turn has no snapshot."""
 
 
 class SharedPrefill:
@@ -86,7 +86,7 @@ class SharedPrefill:
         # The claimants of requests that ended early, by the block that they had claimed.
         self._abandoned: dict[bytes, bytes] = {}
 
-    def begin(self, client: AdapterClient, request: str, keys: list[bytes], first: int, now: float) -> PrefillTurn:
+    def begin(self, client: AdapterClient, request: str, keys: list[bytes], first: int, now: float) -> PrefillClaim:
         """Starts to claim the first missing block of a prompt, and returns the turn that the caller polls with `may_start`.
 
         `keys` are those of the missing blocks, and `first` is the number of blocks before them. Nothing is claimed if the blocks
@@ -94,7 +94,7 @@ class SharedPrefill:
         """
         claimant = self._take_claimant(request, keys)
         # A claim is one call of the client, which takes at most `KEYS_MAX` keys.
-        turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, began=now)
+        turn = PrefillClaim(client, claimant, keys[:KEYS_MAX], first, began=now)
 
         compute_seconds = self._compute_seconds(first, len(keys))
         is_store_faster = self._cost.is_store_faster(first * self._segment_tokens, len(keys) * self._segment_tokens)
@@ -104,7 +104,7 @@ class SharedPrefill:
             turn.job = self._claim(turn, turn.keys, deadline_ms)
         return turn
 
-    def may_start(self, turn: PrefillTurn, now: float) -> bool:
+    def may_start(self, turn: PrefillClaim, now: float) -> bool:
         """Polls the claim of a turn. Returns whether its request should now load what is stored and compute the rest.
 
         The result is false while the claim has no answer. It is also false if another engine holds the claim and stores blocks
@@ -147,7 +147,7 @@ class SharedPrefill:
             self._backoff.record_failure(now)
         return True
 
-    def compute(self, turn: PrefillTurn, end: int) -> bool:
+    def compute(self, turn: PrefillClaim, end: int) -> bool:
         """Moves the claim of a turn ahead, because the next step computes the prompt's blocks up to `end`.
 
         The block after them is claimed now, so that the claim exists before other engines find the blocks of this step. Returns
@@ -165,7 +165,7 @@ class SharedPrefill:
             turn.is_claimant = False
         return True
 
-    def end(self, turn: PrefillTurn) -> None:
+    def end(self, turn: PrefillClaim) -> None:
         """Ends the turn of a request, and cancels its wait.
 
         If the request ends before it has computed the blocks, its claim stays valid for a while. The claimant is remembered, so
@@ -193,7 +193,7 @@ class SharedPrefill:
             return self._abandoned.pop(keys[0])
         return hashlib.sha256(self._engine + request.encode()).digest()
 
-    def _wait_for_other_engine(self, turn: PrefillTurn, now: float) -> None:
+    def _wait_for_other_engine(self, turn: PrefillClaim, now: float) -> None:
         """Starts a claim of the remaining blocks that waits while another engine computes them."""
         turn.is_waiting = True
         turn.began = now
@@ -201,7 +201,7 @@ class SharedPrefill:
         wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(turn)) + self._timeout_ms
         turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
 
-    def _claim(self, turn: PrefillTurn, keys: list[bytes], deadline_ms: int) -> Job:
+    def _claim(self, turn: PrefillClaim, keys: list[bytes], deadline_ms: int) -> Job:
         """Starts a job that claims the first missing block among `keys`, for as long as the next few steps take.
 
         If another engine holds that claim, the job waits up to `deadline_ms` for it to store the blocks.
@@ -210,7 +210,7 @@ class SharedPrefill:
         ttl_ms = min(int(1_000 * ttl_seconds), DEADLINE_MS_MAX)
         return turn.client.submit_claim(keys, turn.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
 
-    def _step_seconds(self, turn: PrefillTurn) -> float:
+    def _step_seconds(self, turn: PrefillClaim) -> float:
         """Estimates how long this engine would take for one step of the turn's blocks that are still missing."""
         remaining_blocks = len(turn.keys) - turn.stored
         step_blocks = max(1, self._step_tokens // self._segment_tokens)

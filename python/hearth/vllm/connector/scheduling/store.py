@@ -5,7 +5,7 @@ from ....engine.identity.origin import BlockOrigin
 from ...layout import WorkerRegistration
 from ..geometry import CacheShape
 from ..segment_format import SegmentFormat
-from .machines.checkpoints import CheckpointPlaces, count_due_tokens, count_interval_tokens
+from .machines.snapshots import SnapshotPositions, count_due_tokens, count_interval_tokens
 from .transfer_builder import TransferBuilder
 
 
@@ -31,20 +31,20 @@ class EngineStore:
         self.token_bytes = round(block_bytes / shape.groups.block_tokens)
         interval_tokens = count_interval_tokens(window_bytes, block_bytes, self.geometry)
         due_tokens = count_due_tokens(state_bytes + window_bytes, block_bytes, self.geometry) if shape.groups.states else 0
-        self.places = CheckpointPlaces(self.geometry, shape.groups, shape.dropped_tokens, interval_tokens, due_tokens)
+        self.places = SnapshotPositions(self.geometry, shape.groups, shape.dropped_tokens, interval_tokens, due_tokens)
 
-        self.checkpoints: AdapterClient
-        """Exists only if the format has checkpoints."""
+        self.snapshots: AdapterClient
+        """Exists only if the format has snapshots."""
         self.use_origin(origin)
 
     def use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
-        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and checkpoints."""
+        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and snapshots."""
         self.transfers = TransferBuilder(self.geometry, self.shape.groups, origin)
         self.series = self.format.key_series(origin)
         self.segments = self.format.client_for(self._client, origin, is_checkpoint=False)
-        # Segments and checkpoints share their layout, so this client finds the first part of both.
+        # Segments and snapshots share their layout, so this client finds the first part of both.
         self.first_parts = self.format.client_for(self._client, origin, is_checkpoint=False, part=0)
-        if not self.format.checkpoint_parts:
+        if not self.format.snapshot_parts:
             return [self.segments]
-        self.checkpoints = self.format.client_for(self._client, origin, is_checkpoint=True)
-        return [self.segments, self.checkpoints]
+        self.snapshots = self.format.client_for(self._client, origin, is_checkpoint=True)
+        return [self.segments, self.snapshots]

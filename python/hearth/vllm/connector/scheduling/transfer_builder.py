@@ -1,4 +1,4 @@
-"""The keys and the page numbers of a request's segments and checkpoints. The scheduler decides which to transfer."""
+"""The keys and the page numbers of a request's segments and snapshots. The scheduler decides which to transfer."""
 
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -9,7 +9,7 @@ from ....engine.device.transfer import CacheId, SegmentTransfer
 from ....engine.identity.origin import BlockOrigin
 from ...internals.pages import PageNumbers
 from ..geometry import BlockGeometry, LayerGroups
-from ..segment_format import CHECKPOINT_PREFIX
+from ..segment_format import SNAPSHOT_PREFIX
 from .request_state import TrackedRequest
 
 PagesByGroup = Sequence[PageNumbers] | Mapping[int, PageNumbers]
@@ -33,9 +33,9 @@ class TransferBuilder:
             return hashes
         return [tracked.adapter + segment_hash for segment_hash in hashes]
 
-    def checkpoint_keys(self, tracked: TrackedRequest, ends: Iterable[int]) -> list[bytes]:
-        """Returns the keys of the checkpoints after these numbers of tokens, which vLLM must have hashed."""
-        prefix = CHECKPOINT_PREFIX + tracked.adapter
+    def snapshot_keys(self, tracked: TrackedRequest, ends: Iterable[int]) -> list[bytes]:
+        """Returns the keys of the snapshots after these numbers of tokens, which vLLM must have hashed."""
+        prefix = SNAPSHOT_PREFIX + tracked.adapter
         hashes = tracked.request.block_hashes
         hash_tokens = self._geometry.hash_tokens
         return [prefix + hashes[end // hash_tokens - 1] for end in ends]
@@ -59,47 +59,47 @@ class TransferBuilder:
             traceparent=tracked.traceparent,
         )
 
-    def load(self, tracked: TrackedRequest, pages: PagesByGroup, wanted: range, *, has_checkpoint: bool) -> list[SegmentTransfer]:
-        """Returns the transfers that load the tokens `wanted`: their segments, and the checkpoint at their end if there is one.
+    def load(self, tracked: TrackedRequest, pages: PagesByGroup, wanted: range, *, has_snapshot: bool) -> list[SegmentTransfer]:
+        """Returns the transfers that load the tokens `wanted`: their segments, and the snapshot at their end if there is one.
 
         Only the pages of these tokens are written. Other requests may be reading the earlier ones.
         """
         segments = range(wanted.start // self._geometry.segment_tokens, ceil(wanted.stop / self._geometry.segment_tokens))
-        checkpoint = []
-        if has_checkpoint:
+        snapshot = []
+        if has_snapshot:
             states = {}
             for group in self._groups.states:
                 # The engine continues from the state in the page of the last token.
                 (states[group],) = self._select(pages, group, self._positions(group, wanted[-1:]), wanted)
-            checkpoint = self._checkpoint(tracked, states, wanted.stop, partial(self._select, pages, wanted=wanted))
+            snapshot = self._snapshot(tracked, states, wanted.stop, partial(self._select, pages, wanted=wanted))
             if self._geometry.has_tails:
                 segments = segments[:-1]
         if not segments:
-            return checkpoint
-        return [_without_unneeded_start(self.segments(tracked, pages, segments, wanted)), *checkpoint]
+            return snapshot
+        return [_without_unneeded_start(self.segments(tracked, pages, segments, wanted)), *snapshot]
 
-    def saved_checkpoint(
+    def saved_snapshot(
         self, tracked: TrackedRequest, pages: PagesByGroup, states: dict[int, int], end: int
     ) -> list[SegmentTransfer]:
-        """Returns the transfers that save a checkpoint after `end` tokens. `states` has the page of each group with a state."""
-        return self._checkpoint(tracked, states, end, partial(self._select_to_save, pages, end=end))
+        """Returns the transfers that save a snapshot after `end` tokens. `states` has the page of each group with a state."""
+        return self._snapshot(tracked, states, end, partial(self._select_to_save, pages, end=end))
 
-    def _checkpoint(
+    def _snapshot(
         self, tracked: TrackedRequest, states: dict[int, int], end: int, select: Callable[[int, range], Sequence[int]]
     ) -> list[SegmentTransfer]:
-        """Returns the transfers of the checkpoint after `end` tokens: one for each state, for each window, and for the tail.
+        """Returns the transfers of the snapshot after `end` tokens: one for each state, for each window, and for the tail.
 
         `select` returns the page numbers of a group at some positions in the request's list of pages.
         """
         geometry = self._geometry
-        # A checkpoint has the depth and the retention of its last tokens.
+        # A snapshot has the depth and the retention of its last tokens.
         last_segment = (end - 1) // geometry.segment_tokens
         end_match = end // geometry.match_tokens
         _, _, retention = next(tracked.hints.retentions(end_match - 1, end_match, geometry.match_tokens))
         new_transfer = partial(
             SegmentTransfer,
             request=tracked.request.request_id,
-            keys=self.checkpoint_keys(tracked, [end]),
+            keys=self.snapshot_keys(tracked, [end]),
             depth=last_segment,
             retention=retention,
             is_checkpoint=True,
@@ -136,7 +136,7 @@ class TransferBuilder:
         return array("i", before + pages[group][first:end] + after)
 
     def _select_to_save(self, pages: PagesByGroup, group: int, positions: range, end: int) -> Sequence[int]:
-        """Returns a group's page numbers at `positions` for the checkpoint after `end` tokens.
+        """Returns a group's page numbers at `positions` for the snapshot after `end` tokens.
 
         The size of a part follows from `end`, so another page of the request takes the place of one that vLLM has not allocated.
         """

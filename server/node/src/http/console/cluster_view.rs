@@ -52,7 +52,7 @@ const _: () = assert!(
 );
 
 /// The status of a node, or why there is none.
-type NodeAnswer = Result<v1::ReadStatusResponse, String>;
+type NodeResponse = Result<v1::ReadStatusResponse, String>;
 
 /// The cluster as this node sees it.
 pub(crate) struct ClusterView {
@@ -62,7 +62,7 @@ pub(crate) struct ClusterView {
     pub(crate) reported: Arc<ReportedStatuses>,
     tracker: ProgressTracker,
     /// The latest status of each node, or why it has sent none, by the node's id.
-    answers: Mutex<BTreeMap<u64, NodeAnswer>>,
+    answers: Mutex<BTreeMap<u64, NodeResponse>>,
     /// The result of the latest scan, or null.
     progress: Mutex<Value>,
     /// Each report requests a new round of calls to the nodes, and a new scan.
@@ -238,7 +238,7 @@ impl ClusterView {
 
     /// Reads the status of the node with `node_id`, and checks that the answer really comes from that node, because
     /// addresses are reused. `channel` is `None` for an invalid address, and is not used for the local node.
-    async fn read_status(&self, node_id: u64, channel: Option<Channel>) -> NodeAnswer {
+    async fn read_status(&self, node_id: u64, channel: Option<Channel>) -> NodeResponse {
         let request = Request::new(v1::ReadStatusRequest {});
         let response = if node_id == self.cluster.node_id().0 {
             self.own_status.read_status(request).await

@@ -66,8 +66,8 @@ impl PutAdmission {
 
     /// Whether this node is draining, and another node can store new blocks instead.
     fn should_refuse_puts(&self) -> bool {
-        let own_node = self.cluster.node(self.cluster.node_id());
-        let is_draining = own_node.is_some_and(|node| node.state() == NodeState::Draining);
+        let local_node = self.cluster.node(self.cluster.node_id());
+        let is_draining = local_node.is_some_and(|node| node.state() == NodeState::Draining);
         is_draining && self.cluster.nodes().iter().any(|node| node.state() == NodeState::Up && !node.is_cold)
     }
 }

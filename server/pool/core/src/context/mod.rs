@@ -11,7 +11,7 @@ use std::time::Duration;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::limits::LIVE_BLOCK_MS;
 use hearth_proto::{BlockId, CopyPurpose, NamespaceId, NodeId, Priority, is_only_voter, planted_bug, v1};
-use hearth_store::{EvictionReason, RankedBlock, Store};
+use hearth_store::{AgedBlock, EvictionReason, Store};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -20,7 +20,7 @@ pub(crate) use self::arrivals::{ARRIVAL_LIFETIME, STALE_REPORT_TIME};
 pub(crate) use self::plan::ReplicationPlan;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
-use crate::policy::{OtherCopy, OwnCopy, PoolMember, ReleaseReason, TierSpace};
+use crate::policy::{LocalCopy, OtherCopy, PoolMember, ReleaseReason, TierSpace};
 
 /// Transfers in flight may occupy 1/N of the arena, where N is this value.
 const WINDOW_ARENA_DIVISOR: u64 = 8;
@@ -239,7 +239,7 @@ impl<H: Host> NodeContext<H> {
     /// decides.
     pub(crate) fn may_release(
         &self,
-        block: &RankedBlock,
+        block: &AgedBlock,
         replicas: &[NodeReplica],
         reason: ReleaseReason,
     ) -> bool {
@@ -247,7 +247,7 @@ impl<H: Host> NodeContext<H> {
         // A restart keeps the blocks on disk, but not the times of their arrivals. Shortly after the start, every block
         // on disk therefore counts as just arrived.
         let may_have_arrived_before_restart = is_durable && self.started_at.elapsed() < ARRIVAL_LIFETIME;
-        let own = OwnCopy {
+        let own = LocalCopy {
             node: self.host.node_id(),
             is_durable,
             is_pinned: block.is_pinned,

@@ -17,7 +17,7 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, planted_bug, v1};
-use hearth_store::RankedBlock;
+use hearth_store::AgedBlock;
 use parking_lot::Mutex;
 use rustc_hash::FxHashSet;
 use tokio::sync::{Notify, mpsc};
@@ -28,8 +28,8 @@ use crate::counters::SharedCount;
 use crate::host::Host;
 use crate::policy::{PoolMember, REPORT_INTERVAL, ReleaseReason, Successor, TierSpace};
 use crate::transfer::{
-    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, OutgoingRank, TARGET_BLOCKS_MAX, Transfer,
-    Transfers,
+    CopyOutcome, EndedTransfer, LISTING_GRACE, LISTING_TIMEOUT, OutgoingEvictionRank, TARGET_BLOCKS_MAX,
+    Transfer, Transfers,
 };
 
 /// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
@@ -93,7 +93,7 @@ impl<H: Host> Moves<H> {
 
     /// Removes a block from the chosen blocks, whether it has left this node or not, so that it can be chosen again. Must
     /// be called exactly once for each block of a piece.
-    fn finish(&self, block: &RankedBlock) {
+    fn finish(&self, block: &AgedBlock) {
         let mut chosen = self.chosen.lock();
         let was_chosen = chosen.ids.remove(&block.id);
         assert!(was_chosen, "a block is in one piece, and finishes once");
@@ -132,7 +132,7 @@ impl<H: Host> Moves<H> {
 
     /// Chooses the next blocks to move, in the order in which they are sent, and marks them as chosen. The caller must
     /// call [`Self::finish`] for each. The result is empty if nothing needs to move or can move.
-    fn choose_piece(&self) -> Vec<RankedBlock> {
+    fn choose_piece(&self) -> Vec<AgedBlock> {
         let _choosing = self.choosing.lock();
         let bytes_max = PIECE_WINDOWS_MAX * self.node.config.window_bytes;
         let piece = if self.node.store.last_tier().has_deferred_writes {
@@ -151,7 +151,7 @@ impl<H: Host> Moves<H> {
 
     /// Chooses about `bytes_max` of the blocks that wait in memory because this node has used up its write budget.
     /// Chooses none if all targets are beyond their budgets too.
-    fn choose_deferred(&self, bytes_max: u64) -> Vec<RankedBlock> {
+    fn choose_deferred(&self, bytes_max: u64) -> Vec<AgedBlock> {
         let are_all_limited = self
             .node
             .with_member(|member, _, _| member.targets().iter().all(|target| target.is_write_limited));
@@ -163,7 +163,7 @@ impl<H: Host> Moves<H> {
 
     /// Chooses the blocks that the store would evict next, as many as the node lacks space for, up to about `bytes_max`.
     /// Chooses none unless some target would accept the least valuable block.
-    fn choose_coldest(&self, bytes_max: u64) -> Vec<RankedBlock> {
+    fn choose_coldest(&self, bytes_max: u64) -> Vec<AgedBlock> {
         // The blocks that were chosen for other moves are about to leave, so their space counts as free.
         let chosen_bytes = self.chosen.lock().bytes;
         let bytes_to_move = self.node.with_member(|member, space, now| {
@@ -180,7 +180,7 @@ impl<H: Host> Moves<H> {
         let mut piece = self.node.store.coldest(bytes_to_move.min(bytes_max), |id| self.must_stay(id));
         // Adjacent blocks with an equal time of last use count as the chain of one request. Each chain moves from its
         // start, because eviction takes it from its end.
-        for chain in piece.chunk_by_mut(RankedBlock::is_used_with) {
+        for chain in piece.chunk_by_mut(AgedBlock::is_used_with) {
             chain.sort_by_key(|block| block.depth);
         }
         piece
@@ -195,7 +195,7 @@ impl<H: Host> Moves<H> {
 
     /// Moves the blocks of a piece to other nodes. A block of which other nodes have enough copies is released without a
     /// transfer, and a block that no target would accept stays. Returns how many blocks have left this node.
-    async fn move_piece(&self, piece: Vec<RankedBlock>) -> usize {
+    async fn move_piece(&self, piece: Vec<AgedBlock>) -> usize {
         let ids: Vec<BlockId> = piece.iter().map(|block| block.id).collect();
         let Some(replicas) = self.node.host.find_replicas(&ids).await else {
             for block in &piece {
@@ -234,7 +234,7 @@ impl<H: Host> Moves<H> {
 
     /// Releases blocks of which other nodes seem to have enough copies, if a second lookup confirms that. Ends the moves
     /// of all `blocks`, and returns how many were released.
-    async fn release_surplus(&self, blocks: Vec<RankedBlock>) -> usize {
+    async fn release_surplus(&self, blocks: Vec<AgedBlock>) -> usize {
         if blocks.is_empty() {
             return 0;
         }
@@ -251,7 +251,7 @@ impl<H: Host> Moves<H> {
         let mut ranks = Vec::new();
         for (block, replicas) in blocks.iter().zip(&replicas) {
             for replica in replicas.iter().filter(|replica| plan.cold_nodes.contains(&replica.node)) {
-                ranks.push(OutgoingRank { target: replica.node, id: block.id, rank: block.rank });
+                ranks.push(OutgoingEvictionRank { target: replica.node, id: block.id, rank: block.rank });
             }
         }
         let unconfirmed = self.transfers.send_ranks(v1::RankSource::Copy, ranks).await;
@@ -280,7 +280,7 @@ impl<H: Host> Moves<H> {
     fn plan_move(
         &self,
         member: &mut PoolMember,
-        block: &RankedBlock,
+        block: &AgedBlock,
         replicas: &[NodeReplica],
         previous_target: Option<NodeId>,
     ) -> Option<Transfer> {
@@ -303,7 +303,7 @@ impl<H: Host> Moves<H> {
 
     /// Whether a block may move to `target`. The target must have none of the block's `replicas`, and must be in this
     /// node's zone if the policy requires several replicas and the target is not cold.
-    fn may_move_to(&self, target: &v1::NodeSpace, block: &RankedBlock, replicas: &[NodeReplica]) -> bool {
+    fn may_move_to(&self, target: &v1::NodeSpace, block: &AgedBlock, replicas: &[NodeReplica]) -> bool {
         // Replicas are in different zones, and stay so if each moves within its own.
         let keeps_zones =
             target.zone == self.node.config.zone || self.node.replicas_of(block.id.namespace) == 1;
@@ -426,7 +426,7 @@ impl<H: Host> Moves<H> {
 
     /// Whether a block was used, pinned, replaced or removed since it was chosen, so that its copy must be withdrawn. An
     /// eviction does not count, because the copy on the target should then stay.
-    fn has_changed(&self, block: &RankedBlock) -> bool {
+    fn has_changed(&self, block: &AgedBlock) -> bool {
         match self.node.store.ranked(&block.id) {
             Some(current) => !block.is_unchanged_in(&current),
             None => self.node.was_removed(&block.id),

@@ -26,7 +26,7 @@ use crate::copies::repair::Repairs;
 use crate::counters::ReplicationCounters;
 use crate::host::Host;
 use crate::policy::PutContext;
-use crate::ranks::RankExchange;
+use crate::ranks::EvictionRankExchange;
 use crate::transfer::Transfers;
 
 /// The part of one node in the pool of all stores.
@@ -40,7 +40,7 @@ pub struct PoolNode<H> {
     /// Brings blocks to where engines will need them.
     pub prefetcher: Arc<Prefetcher<H>>,
     /// Takes uses and retentions, and passes them on.
-    pub ranks: Arc<RankExchange<H>>,
+    pub ranks: Arc<EvictionRankExchange<H>>,
     /// Exchanges free space and quotas with the coordinator.
     pub reports: Arc<SpaceReports<H>>,
     /// The figures for status and metrics.
@@ -65,8 +65,12 @@ impl<H: Host> PoolNode<H> {
         let prefetcher = Arc::new(Prefetcher::new(node.clone(), transfers.clone()));
         let fetches = Arc::new(Fetches::new(node.clone(), popular.clone()));
         let incoming = IncomingCopies::new(node.clone(), popular.clone(), fetches.clone());
-        let ranks =
-            Arc::new(RankExchange::new(node.clone(), transfers.clone(), repairs.clone(), popular.clone()));
+        let ranks = Arc::new(EvictionRankExchange::new(
+            node.clone(),
+            transfers.clone(),
+            repairs.clone(),
+            popular.clone(),
+        ));
         let usage = Arc::new(PoolUsage::new(node.clone(), moves.clone(), popular.clone()));
         let hit_rates = Arc::new(HitRates::new(node.clone()));
         let reports = Arc::new(SpaceReports::new(

@@ -41,6 +41,6 @@ pub(crate) use member::REPORT_LIFETIME;
 pub use member::{PoolMember, REPORT_INTERVAL, TierSpace, would_accept};
 pub use placement::PutContext;
 pub use rank::{is_clearly_below, is_outranked};
-pub use release::{OtherCopy, OwnCopy, ReleaseReason, Successor, may_release};
+pub use release::{LocalCopy, OtherCopy, ReleaseReason, Successor, may_release};
 pub(crate) use shards::{Shards, THRESHOLD_MAX};
 pub use summary::PoolSummary;

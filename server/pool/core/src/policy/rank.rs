@@ -35,13 +35,13 @@ pub fn is_outranked(block: &BlockRank, victim: &BlockRank) -> bool {
 /// The key that sorts the next victims of several nodes, the least valuable first. The fields are compared in their order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EvictionOrder {
-    class: RankClass,
+    class: EvictionClass,
     idle_ms: Reverse<u64>,
 }
 
 /// The parts of a rank that take precedence over any age. A block of a lower class is evicted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct RankClass {
+struct EvictionClass {
     is_protected: bool,
     priority: u32,
     is_above_demoted: bool,
@@ -51,8 +51,8 @@ pub(crate) fn eviction_order(rank: &BlockRank) -> EvictionOrder {
     EvictionOrder { class: class(rank), idle_ms: Reverse(rank.idle_ms) }
 }
 
-fn class(rank: &BlockRank) -> RankClass {
-    RankClass {
+fn class(rank: &BlockRank) -> EvictionClass {
+    EvictionClass {
         is_protected: rank.is_protected,
         priority: rank.priority,
         is_above_demoted: rank.queue() != EvictionQueue::Demoted,

@@ -4,7 +4,7 @@ use hearth_proto::NodeId;
 
 /// The copy that a node wants to release.
 #[derive(Clone, Copy, Debug)]
-pub struct OwnCopy {
+pub struct LocalCopy {
     /// The node that has it.
     pub node: NodeId,
     /// Whether it is on a disk.
@@ -52,7 +52,7 @@ pub enum ReleaseReason {
 
 /// Whether a node may release its copy of a block that needs `replicas` copies. `others` are the copies that the
 /// directory lists on other nodes.
-pub fn may_release(own: &OwnCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
+pub fn may_release(own: &LocalCopy, others: &[OtherCopy], replicas: usize, reason: ReleaseReason) -> bool {
     if own.is_pinned {
         return false;
     }
@@ -82,13 +82,13 @@ fn is_listed(successor: Successor, others: &[OtherCopy]) -> bool {
     listed.is_durable || !successor.is_durable
 }
 
-fn is_at_least_as_durable(other: &OtherCopy, own: &OwnCopy) -> bool {
+fn is_at_least_as_durable(other: &OtherCopy, own: &LocalCopy) -> bool {
     other.is_durable || !own.is_durable
 }
 
 /// Whether the replica `other` should be kept in preference to `own`. A replica on a disk precedes one in memory.
 /// Between equally durable replicas, the one on the node with the lower id is kept.
-fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
+fn takes_precedence(other: &OtherCopy, own: &LocalCopy) -> bool {
     if other.is_durable == own.is_durable {
         return other.node < own.node;
     }
@@ -99,8 +99,8 @@ fn takes_precedence(other: &OtherCopy, own: &OwnCopy) -> bool {
 mod tests {
     use super::*;
 
-    const OWN: OwnCopy =
-        OwnCopy { node: NodeId(5), is_durable: true, is_pinned: false, has_just_arrived: false };
+    const OWN: LocalCopy =
+        LocalCopy { node: NodeId(5), is_durable: true, is_pinned: false, has_just_arrived: false };
 
     fn on_disk(node: u64) -> OtherCopy {
         OtherCopy { node: NodeId(node), is_durable: true, is_staying: true, is_cold: false }
@@ -119,9 +119,9 @@ mod tests {
             (OWN, vec![in_memory(4)], 1, false),
             (OWN, vec![OtherCopy { is_cold: true, ..on_disk(9) }], 2, true),
             (OWN, vec![OtherCopy { is_staying: false, ..on_disk(4) }], 1, false),
-            (OwnCopy { is_durable: false, ..OWN }, vec![on_disk(6)], 1, true),
-            (OwnCopy { is_pinned: true, ..OWN }, vec![on_disk(4)], 1, false),
-            (OwnCopy { has_just_arrived: true, ..OWN }, vec![on_disk(4)], 1, false),
+            (LocalCopy { is_durable: false, ..OWN }, vec![on_disk(6)], 1, true),
+            (LocalCopy { is_pinned: true, ..OWN }, vec![on_disk(4)], 1, false),
+            (LocalCopy { has_just_arrived: true, ..OWN }, vec![on_disk(4)], 1, false),
         ] {
             assert_eq!(
                 may_release(&own, &others, replicas, ReleaseReason::Surplus),
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn an_additional_copy_yields_to_any_replica() {
-        let own = OwnCopy { is_durable: false, ..OWN };
+        let own = LocalCopy { is_durable: false, ..OWN };
         assert!(may_release(&own, &[in_memory(6)], 1, ReleaseReason::Additional));
         assert!(!may_release(&own, &[in_memory(6)], 2, ReleaseReason::Additional));
     }
@@ -151,6 +151,6 @@ mod tests {
         let successor = ReleaseReason::Moved(Successor { node: NodeId(6), is_durable: true });
         assert!(may_release(&OWN, &[on_disk(6)], 2, successor));
         assert!(!may_release(&OWN, &[in_memory(6), on_disk(4)], 1, successor));
-        assert!(!may_release(&OwnCopy { is_pinned: true, ..OWN }, &[on_disk(6)], 1, successor));
+        assert!(!may_release(&LocalCopy { is_pinned: true, ..OWN }, &[on_disk(6)], 1, successor));
     }
 }

@@ -25,7 +25,7 @@ use crate::context::NodeContext;
 use crate::copies::popular::PopularCopies;
 use crate::copies::repair::Repairs;
 use crate::host::Host;
-use crate::transfer::{OutgoingRank, Transfers};
+use crate::transfer::{OutgoingEvictionRank, Transfers};
 
 /// Changes are sent after 1/N of the eviction age, where N is this value, within the two limits.
 const SHARE_AGE_DIVISOR: u32 = 32;
@@ -51,7 +51,7 @@ const BATCH_BLOCKS: usize = 65_536;
 const ATTEMPTS_MAX: u32 = 3;
 
 /// The changes that wait for the next round, apart from those that the store has recorded.
-pub struct RankExchange<H> {
+pub struct EvictionRankExchange<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
     repairs: Arc<Repairs<H>>,
@@ -74,7 +74,7 @@ pub enum RetainOutcome {
 
 /// A use or a retention that other nodes need to know of.
 #[derive(Clone, Copy)]
-struct RankChange {
+struct EvictionRankChange {
     id: BlockId,
     /// The time of a lookup of a remote block. `None` if the store of this node has the rank.
     looked_up_at: Option<Instant>,
@@ -82,7 +82,7 @@ struct RankChange {
     failed_attempts: u32,
 }
 
-impl<H: Host> RankExchange<H> {
+impl<H: Host> EvictionRankExchange<H> {
     pub(crate) fn new(
         node: Arc<NodeContext<H>>,
         transfers: Arc<Transfers<H>>,
@@ -138,7 +138,7 @@ impl<H: Host> RankExchange<H> {
             let count =
                 if source == RankSource::Demotion { usize::MAX } else { self.node.replicas_of(id.namespace) };
             for target in self.replica_nodes(replicas, count) {
-                outgoing.push(OutgoingRank { target, id, rank });
+                outgoing.push(OutgoingEvictionRank { target, id, rank });
             }
         }
         self.transfers.send_ranks(source, outgoing).await
@@ -265,7 +265,7 @@ impl<H: Host> RankExchange<H> {
                 for change in batch.iter().filter(|change| failed.contains(&change.id)) {
                     let failed_attempts = change.failed_attempts + 1;
                     if failed_attempts < ATTEMPTS_MAX {
-                        unsent.push(RankChange { failed_attempts, ..*change });
+                        unsent.push(EvictionRankChange { failed_attempts, ..*change });
                     }
                 }
             }
@@ -275,11 +275,11 @@ impl<H: Host> RankExchange<H> {
 
     /// Removes and returns the changes that other nodes need to learn of. These are the lookups of blocks that only other
     /// nodes have replicas of, and the changed ranks of this node's blocks that should have replicas elsewhere.
-    fn take_changes(&self) -> Vec<RankChange> {
+    fn take_changes(&self) -> Vec<EvictionRankChange> {
         let looked_up = std::mem::take(&mut *self.looked_up.lock());
         let mut changes = Vec::new();
         for (id, at) in looked_up {
-            changes.push(RankChange { id, looked_up_at: Some(at), failed_attempts: 0 });
+            changes.push(EvictionRankChange { id, looked_up_at: Some(at), failed_attempts: 0 });
         }
 
         if !self.node.plan().is_active {
@@ -289,7 +289,7 @@ impl<H: Host> RankExchange<H> {
         for shard in 0..Store::SHARDS {
             for id in self.node.store.take_changed_ranks(shard) {
                 if self.node.plan().needs_other_replicas(id.namespace) {
-                    changes.push(RankChange { id, looked_up_at: None, failed_attempts: 0 });
+                    changes.push(EvictionRankChange { id, looked_up_at: None, failed_attempts: 0 });
                 }
             }
         }
@@ -298,7 +298,7 @@ impl<H: Host> RankExchange<H> {
 
     /// Looks up the replicas of the changed blocks, and sends them the changes. Also queues a repair for each changed
     /// block of this node that lacks a replica. Returns the blocks whose change must be sent again.
-    async fn share_batch(&self, changes: &[RankChange]) -> FxHashSet<BlockId> {
+    async fn share_batch(&self, changes: &[EvictionRankChange]) -> FxHashSet<BlockId> {
         let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
         let Some(replicas) = self.find_replicas(&ids).await else { return ids.into_iter().collect() };
 
@@ -312,14 +312,14 @@ impl<H: Host> RankExchange<H> {
                 let idle_ms = looked_up_at.elapsed().as_millis() as u64;
                 let rank = BlockRank::new(Retention::default(), EvictionQueue::Normal, idle_ms);
                 for target in self.replica_nodes(replicas, required_count) {
-                    of_lookups.push(OutgoingRank { target, id: change.id, rank });
+                    of_lookups.push(OutgoingEvictionRank { target, id: change.id, rank });
                 }
             } else if let Some(block) = self.node.store.ranked(&change.id) {
                 // If the copy here is one of the required replicas, one other node less needs the rank.
                 let is_one_of_required = self.has_replica(&block.id) && !self.node.plan().is_draining;
                 let other_count = if is_one_of_required { required_count - 1 } else { required_count };
                 for target in self.replica_nodes(replicas, other_count) {
-                    of_copies.push(OutgoingRank { target, id: block.id, rank: block.rank });
+                    of_copies.push(OutgoingEvictionRank { target, id: block.id, rank: block.rank });
                 }
                 self.repairs.replicate_used_block(&block, replicas);
             }
@@ -379,7 +379,7 @@ impl<H: Host> RankExchange<H> {
             let Some(retention) = self.awaited.lock().find(id, read_at) else { continue };
             let rank = BlockRank::new(retention, EvictionQueue::Normal, 0);
             for target in self.replica_nodes(replicas, usize::MAX) {
-                ranks.push(OutgoingRank { target, id: *id, rank });
+                ranks.push(OutgoingEvictionRank { target, id: *id, rank });
             }
         }
 

@@ -14,14 +14,14 @@ use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{RAFT_HEARTBEAT_MS, REPORT_LINGER_MAX};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, NamespaceId, NodeId, Urgency, planted_bug, v1};
-use hearth_store::{BlockCopy, GetError, GetOutcome, RankedBlock};
+use hearth_store::{AgedBlock, BlockCopy, GetError, GetOutcome};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 pub(crate) use self::queue::TARGET_BLOCKS_MAX;
 use self::queue::TransferQueue;
-pub(crate) use self::ranks::OutgoingRank;
+pub(crate) use self::ranks::OutgoingEvictionRank;
 use crate::CALL_BLOCKS_MAX;
 use crate::context::NodeContext;
 use crate::host::{CopyAck, Host, OutgoingCopy};
@@ -70,7 +70,7 @@ pub(crate) struct Transfers<H> {
 /// A block that is to be copied.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
-    pub(crate) block: RankedBlock,
+    pub(crate) block: AgedBlock,
     pub(crate) target: NodeId,
     pub(crate) purpose: CopyPurpose,
     pub(crate) ack: AckLevel,
@@ -290,7 +290,7 @@ impl<H: Host> Transfers<H> {
             if copy.block.is_unchanged_in(&current) {
                 continue;
             }
-            let rank = OutgoingRank { target: copy.target, id: current.id, rank: current.rank };
+            let rank = OutgoingEvictionRank { target: copy.target, id: current.id, rank: current.rank };
             changed.push(rank);
             // With `RankSource::Copy`, the target keeps the stronger of two retentions. If a client has changed the
             // retention, the rank is also sent with `RankSource::Retention`, which applies a weaker one too.

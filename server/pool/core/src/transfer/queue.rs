@@ -40,8 +40,8 @@ struct QueueState {
     granted_count: u64,
     /// Limit of the bytes in flight.
     window_bytes: u64,
-    in_flight: TransferLoad,
-    by_target: BTreeMap<NodeId, TransferLoad>,
+    in_flight: TransfersInFlight,
+    by_target: BTreeMap<NodeId, TransfersInFlight>,
     bytes_per_second: u64,
     limiter: RateLimiter,
 }
@@ -61,7 +61,7 @@ struct WaitingTransfer {
 
 /// The transfers that are in flight.
 #[derive(Clone, Copy, Default)]
-struct TransferLoad {
+struct TransfersInFlight {
     blocks: usize,
     bytes: u64,
 }
@@ -87,7 +87,7 @@ impl TransferQueue {
             arrived_count: 0,
             granted_count: 0,
             window_bytes,
-            in_flight: TransferLoad::default(),
+            in_flight: TransfersInFlight::default(),
             by_target: BTreeMap::new(),
             bytes_per_second: BYTES_PER_SECOND_DEFAULT,
             limiter: RateLimiter::new(BYTES_PER_SECOND_DEFAULT, RATE_BURST, Instant::now().into_std()),
@@ -194,7 +194,7 @@ impl QueueState {
     }
 }
 
-impl TransferLoad {
+impl TransfersInFlight {
     fn add(&mut self, bytes: u64) {
         self.blocks += 1;
         self.bytes += bytes;

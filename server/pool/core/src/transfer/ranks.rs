@@ -16,7 +16,7 @@ const RECEIVERS_MAX: usize = 32;
 
 /// A rank for the copy of a block on another node.
 #[derive(Clone, Copy)]
-pub(crate) struct OutgoingRank {
+pub(crate) struct OutgoingEvictionRank {
     pub(crate) target: NodeId,
     pub(crate) id: BlockId,
     pub(crate) rank: BlockRank,
@@ -28,10 +28,10 @@ impl<H: Host> Transfers<H> {
     pub(crate) async fn send_ranks(
         &self,
         source: RankSource,
-        ranks: Vec<OutgoingRank>,
+        ranks: Vec<OutgoingEvictionRank>,
     ) -> FxHashSet<BlockId> {
         let mut by_node: BTreeMap<NodeId, Vec<(BlockId, BlockRank)>> = BTreeMap::new();
-        for OutgoingRank { target, id, rank } in ranks {
+        for OutgoingEvictionRank { target, id, rank } in ranks {
             by_node.entry(target).or_default().push((id, rank));
         }
 

@@ -242,7 +242,7 @@ struct ScoredCandidate {
     index: usize,
     terms: CostTerms,
     cut: LoadCut,
-    load: LoadRank,
+    load: UtilizationOrder,
     tie_weight: u64,
     excluded: Option<ExclusionReason>,
     is_overloaded: bool,
@@ -250,7 +250,7 @@ struct ScoredCandidate {
 
 /// The load of a worker, with the fields in the order in which they decide between equal costs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct LoadRank {
+struct UtilizationOrder {
     prefill_tokens: u64,
     blocks: u64,
     sequences: u64,
@@ -279,7 +279,7 @@ impl ScoredCandidate {
             WhenFull::TakeBest | WhenFull::Refuse => reason,
         };
 
-        let load = LoadRank {
+        let load = UtilizationOrder {
             prefill_tokens: worker.load.queue.total().tokens(),
             blocks: worker.load.blocks,
             sequences: worker.load.sequences,

@@ -12,7 +12,7 @@ pub enum Origin {
     /// The engine's own tiers below its GPU memory.
     Worker,
     /// The node on the worker's host.
-    OwnNode,
+    LocalNode,
     /// The other nodes of the cluster.
     Cluster,
 }

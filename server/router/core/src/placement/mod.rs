@@ -52,7 +52,7 @@ pub use request::{PlacementRequest, Prompt};
 pub use reservation::{ChangeOutcome, RequestId, Reservation, ReserveError, WithdrawnReservation};
 pub use reservation_table::ReservationTable;
 pub use settings::{PlacementSettings, WhenFull};
-pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};
+pub use worker::{PrefillQueue, Worker, WorkerId, WorkerUtilization};
 
 /// Upper limit for the expected output tokens of one request.
 pub(crate) const PLACEMENT_OUTPUT_TOKENS_MAX: u32 = 1 << 20;

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::reservation::{ChangeOutcome, RequestId, Reservation, ReserveError, WithdrawnReservation};
-use super::worker::{WorkerId, WorkerLoad};
+use super::worker::{WorkerId, WorkerUtilization};
 use super::{RESERVATION_MS_MAX, RESERVATIONS_MAX};
 use crate::cost::PrefillWork;
 
@@ -25,7 +25,7 @@ pub(super) const RESERVATION_MARKS_MAX: usize = 131_072;
 #[derive(Clone, Debug, Default)]
 pub struct ReservationTable {
     states: BTreeMap<RequestId, ReservationState>,
-    loads: BTreeMap<WorkerId, WorkerLoad>,
+    loads: BTreeMap<WorkerId, WorkerUtilization>,
     /// Live reservations by time of expiry.
     live: BTreeSet<(u64, RequestId)>,
     /// Live reservations by worker, and then by the time at which they were made.
@@ -202,7 +202,7 @@ impl ReservationTable {
     }
 
     /// Returns the expected load of a worker.
-    pub fn load(&self, worker: WorkerId) -> WorkerLoad {
+    pub fn load(&self, worker: WorkerId) -> WorkerUtilization {
         self.loads.get(&worker).copied().unwrap_or_default()
     }
 
@@ -285,7 +285,7 @@ impl ReservationTable {
         load.sequences -= 1;
         load.blocks -= u64::from(reservation.blocks);
         if load.sequences == 0 {
-            debug_assert_eq!(*load, WorkerLoad::default());
+            debug_assert_eq!(*load, WorkerUtilization::default());
             self.loads.remove(&reservation.worker);
         }
     }

@@ -26,7 +26,7 @@ pub struct Worker {
     /// The duration of decoding steps.
     pub decode: DecodeSpeed,
     /// The current load.
-    pub load: WorkerLoad,
+    pub load: WorkerUtilization,
     /// Prompt tokens of its active sessions, including those between two requests.
     pub working_set_tokens: u64,
     /// Capacity of the GPU memory in blocks.
@@ -37,7 +37,7 @@ pub struct Worker {
 
 /// The load of a worker. Several loads of a worker can be added.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WorkerLoad {
+pub struct WorkerUtilization {
     /// Prefills that are waiting or running.
     pub queue: PrefillQueue,
     /// Sequences that are decoded now or later.
@@ -52,7 +52,7 @@ pub struct PrefillQueue {
     by_urgency: [PrefillWork; Urgency::ALL.len()],
 }
 
-impl WorkerLoad {
+impl WorkerUtilization {
     /// Returns the sum.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {

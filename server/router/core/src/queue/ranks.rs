@@ -55,13 +55,13 @@ pub(super) struct RankCharge {
 pub(super) struct Ranks {
     limits: BTreeMap<RankId, RankLimits>,
     /// The ranks that have requests, including those that have been removed since.
-    loads: BTreeMap<RankId, RankLoad>,
+    loads: BTreeMap<RankId, RankUtilization>,
     available_count: usize,
     requests_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct RankLoad {
+struct RankUtilization {
     requests: usize,
     /// The charged tokens of the prompts that are not computed yet.
     prefill_tokens: u64,
@@ -215,16 +215,16 @@ impl Ranks {
         allowed.filter(move |(_, limits)| limits.is_available == has_available)
     }
 
-    fn load(&self, rank: &RankId) -> RankLoad {
+    fn load(&self, rank: &RankId) -> RankUtilization {
         self.loads.get(rank).copied().unwrap_or_default()
     }
 
-    fn load_of(&mut self, charge: &RankCharge) -> Option<&mut RankLoad> {
+    fn load_of(&mut self, charge: &RankCharge) -> Option<&mut RankUtilization> {
         self.loads.get_mut(charge.rank.as_ref()?)
     }
 }
 
-impl RankLoad {
+impl RankUtilization {
     fn is_below(&self, limits: &RankLimits) -> bool {
         let queued_max = limits.step_requests.min(self.queued_max.unwrap_or(usize::MAX));
         self.requests < limits.requests_max

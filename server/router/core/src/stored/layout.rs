@@ -51,15 +51,15 @@ pub struct PromptKeys {
 pub struct SeriesBlocks {
     /// The keys of the whole blocks, in the order of the prompt. Only their parts are stored.
     pub keys: Vec<BlockKey>,
-    /// Whether the blocks are checkpoints, of which an engine stores only a few.
+    /// Whether the blocks are snapshots, of which an engine stores only a few.
     pub is_checkpoint: bool,
     parts: u16,
     stored_parts: u16,
 }
 
-/// The checkpoints of one series for a prompt.
-struct Checkpoints {
-    /// Distance between checkpoints.
+/// The snapshots of one series for a prompt.
+struct SnapshotSeries {
+    /// Distance between snapshots.
     interval_tokens: u32,
     is_stored: Vec<bool>,
 }
@@ -171,11 +171,11 @@ impl PromptKeys {
     /// Returns how many tokens from the start of the prompt an engine can load. `has_segment` states for each of the
     /// [`segments`](Self::segments) whether a node has it, and `look_up` returns the same for other keys.
     ///
-    /// A load needs all complete segments before its end. It ends at a position where the checkpoints of all series are
-    /// stored. If the model needs no checkpoints, it can also end after a segment.
+    /// A load needs all complete segments before its end. It ends at a position where the snapshots of all series are
+    /// stored. If the model needs no snapshots, it can also end after a segment.
     pub fn loadable_tokens(&self, has_segment: &[bool], look_up: impl Fn(&[BlockKey]) -> Vec<bool>) -> u32 {
         let mut tokens_max = self.prompt_tokens;
-        let mut checkpoint_series = Vec::new();
+        let mut snapshot_series = Vec::new();
         for (index, checked) in self.layout.series.iter().enumerate() {
             let series = &checked.series;
             if series.is_optional {
@@ -186,10 +186,10 @@ impl PromptKeys {
                 _ => look_up(&self.in_series(checked, 0..self.prompt_tokens)),
             };
             if series.is_checkpoint {
-                checkpoint_series.push(Checkpoints { interval_tokens: series.tokens, is_stored });
+                snapshot_series.push(SnapshotSeries { interval_tokens: series.tokens, is_stored });
                 continue;
             }
-            // A load can end anywhere before the end of the first missing segment, because a checkpoint includes the
+            // A load can end anywhere before the end of the first missing segment, because a snapshot includes the
             // tokens since the last complete segment.
             let stored_segments = is_stored.iter().take_while(|is_stored| **is_stored).count() as u32;
             let missing_segment_end = stored_segments.saturating_add(1).saturating_mul(series.tokens);
@@ -197,21 +197,21 @@ impl PromptKeys {
         }
 
         let segments_end = tokens_max - tokens_max % self.layout.segment_tokens();
-        // The last token is always computed, so a checkpoint after it is useless.
+        // The last token is always computed, so a snapshot after it is useless.
         let tokens_max = tokens_max.min(self.prompt_tokens.saturating_sub(1));
-        let Some(step_tokens) = checkpoint_series.iter().map(|series| series.interval_tokens).max() else {
-            return self.last_optional_checkpoint(segments_end..tokens_max, look_up).unwrap_or(segments_end);
+        let Some(step_tokens) = snapshot_series.iter().map(|series| series.interval_tokens).max() else {
+            return self.last_optional_snapshot(segments_end..tokens_max, look_up).unwrap_or(segments_end);
         };
         for steps in (1..=tokens_max / step_tokens).rev() {
             let tokens = steps * step_tokens;
-            if checkpoint_series.iter().all(|series| series.is_stored_after(tokens)) {
+            if snapshot_series.iter().all(|series| series.is_stored_after(tokens)) {
                 return tokens;
             }
         }
         0
     }
 
-    /// Returns the key of the checkpoint that has the last tokens of a load, if the load ends within a segment.
+    /// Returns the key of the snapshot that has the last tokens of a load, if the load ends within a segment.
     pub fn tail(&self, loadable_tokens: u32) -> Option<BlockKey> {
         if loadable_tokens.is_multiple_of(self.layout.segment_tokens()) {
             return None;
@@ -235,7 +235,7 @@ impl PromptKeys {
         blocks
     }
 
-    /// Returns the blocks that a load of the first `tokens` tokens reads: the complete segments, and the checkpoints at
+    /// Returns the blocks that a load of the first `tokens` tokens reads: the complete segments, and the snapshots at
     /// its end.
     pub fn loaded_for(&self, tokens: u32) -> Vec<SeriesBlocks> {
         let mut blocks = Vec::new();
@@ -246,8 +246,8 @@ impl PromptKeys {
         blocks
     }
 
-    /// Returns the end of the last stored optional checkpoint whose last token is among `tokens`.
-    fn last_optional_checkpoint(
+    /// Returns the end of the last stored optional snapshot whose last token is among `tokens`.
+    fn last_optional_snapshot(
         &self,
         tokens: Range<u32>,
         look_up: impl Fn(&[BlockKey]) -> Vec<bool>,
@@ -323,8 +323,8 @@ impl CheckedSeries {
     }
 }
 
-impl Checkpoints {
-    /// Returns whether the checkpoint after the first `tokens` tokens is stored. `tokens` must be at least
+impl SnapshotSeries {
+    /// Returns whether the snapshot after the first `tokens` tokens is stored. `tokens` must be at least
     /// `interval_tokens`.
     fn is_stored_after(&self, tokens: u32) -> bool {
         let index = (tokens / self.interval_tokens - 1) as usize;
@@ -409,24 +409,24 @@ mod tests {
     }
 
     #[test]
-    fn a_load_with_states_ends_at_the_last_checkpoint_whose_segments_are_stored() {
+    fn a_load_with_states_ends_at_the_last_snapshot_whose_segments_are_stored() {
         let layout = StoredLayout::parse(&description(vec![series(8, false), series(4, true)])).unwrap();
-        for (segments, checkpoints, expected) in [
+        for (segments, snapshots, expected) in [
             ("111", "000000", 0),
             ("111", "001010", 20),
             ("100", "001010", 12),
             ("111", "010001", 8),
             ("011", "100010", 4),
         ] {
-            assert_eq!(loadable(&layout, &[segments, checkpoints], 24), expected, "{checkpoints}");
+            assert_eq!(loadable(&layout, &[segments, snapshots], 24), expected, "{snapshots}");
         }
     }
 
     #[test]
-    fn an_optional_checkpoint_extends_a_load_into_the_first_missing_segment() {
+    fn an_optional_snapshot_extends_a_load_into_the_first_missing_segment() {
         let ends = KeySeries { is_optional: true, ..series(4, true) };
         let layout = StoredLayout::parse(&description(vec![series(16, false), ends])).unwrap();
-        for (segments, checkpoints, prompt_tokens, expected) in [
+        for (segments, snapshots, prompt_tokens, expected) in [
             ("11", "0000000000", 41, 32),
             ("11", "0000010011", 41, 40),
             ("11", "0000010011", 40, 36),
@@ -435,8 +435,8 @@ mod tests {
             ("11", "00000100", 32, 32),
             ("", "010", 15, 8),
         ] {
-            let tokens = loadable(&layout, &[segments, checkpoints], prompt_tokens);
-            assert_eq!(tokens, expected, "{segments} {checkpoints}");
+            let tokens = loadable(&layout, &[segments, snapshots], prompt_tokens);
+            assert_eq!(tokens, expected, "{segments} {snapshots}");
         }
     }
 

@@ -60,7 +60,7 @@ pub struct StoreSources {
 
 impl StoredPrefix {
     /// Creates the prefix for a prompt whose first `tokens` tokens can be loaded. `segments` yields, for each segment
-    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored. A checkpoint stands for
+    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored. A snapshot stands for
     /// the segment in which the prefix ends.
     pub fn new<R: IntoIterator<Item = (NodeId, Tier)>>(
         tokens: u32,
@@ -234,8 +234,8 @@ impl StoreSources {
             (Origin::Cluster, Tier::Remote, self.remote_blocks),
             (Origin::Cluster, Tier::Nvme, self.other_disk_blocks),
             (Origin::Cluster, Tier::Host, self.other_memory_blocks),
-            (Origin::OwnNode, Tier::Nvme, self.own_disk_blocks),
-            (Origin::OwnNode, Tier::Host, self.own_memory_blocks),
+            (Origin::LocalNode, Tier::Nvme, self.own_disk_blocks),
+            (Origin::LocalNode, Tier::Host, self.own_memory_blocks),
         ];
         all.into_iter().filter(|(.., blocks)| *blocks > 0)
     }
@@ -296,9 +296,9 @@ mod tests {
                 );
             }
         }
-        let only_a_checkpoint = StoredPrefix::new(48, 64, [[(A, Tier::Host)]]);
-        assert_eq!(counts(only_a_checkpoint.sources(Some(A), 0, 16)), [3, 0, 0, 0]);
-        assert_eq!(only_a_checkpoint.on_node(A), HeldTokens { memory_prefix: 48, prefix: 48, total: 48 });
+        let only_a_snapshot = StoredPrefix::new(48, 64, [[(A, Tier::Host)]]);
+        assert_eq!(counts(only_a_snapshot.sources(Some(A), 0, 16)), [3, 0, 0, 0]);
+        assert_eq!(only_a_snapshot.on_node(A), HeldTokens { memory_prefix: 48, prefix: 48, total: 48 });
     }
 
     #[test]

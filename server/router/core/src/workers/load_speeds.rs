@@ -43,7 +43,7 @@ impl SourceTier {
     pub(super) fn link(self, worker: WorkerId, node: Option<NodeId>) -> LinkId {
         let path = match self.origin {
             Origin::Worker => worker.0,
-            Origin::OwnNode => worker.0 ^ OWN_NODE,
+            Origin::LocalNode => worker.0 ^ OWN_NODE,
             Origin::Cluster => match node {
                 Some(node) => node.0 ^ CLUSTER,
                 None => worker.0 ^ CLUSTER,
@@ -59,9 +59,9 @@ impl SourceTier {
             // One client of a shared file system.
             _ if self.tier == Tier::Remote => LinkSpeed::new(1e-2, 1e9),
             // Host memory over 16 lanes of PCIe 4.0.
-            Origin::Worker | Origin::OwnNode if self.is_memory() => LinkSpeed::new(2e-4, 20e9),
+            Origin::Worker | Origin::LocalNode if self.is_memory() => LinkSpeed::new(2e-4, 20e9),
             // A fast NVMe drive.
-            Origin::Worker | Origin::OwnNode => LinkSpeed::new(1e-3, 6e9),
+            Origin::Worker | Origin::LocalNode => LinkSpeed::new(1e-3, 6e9),
             // A network of 100 Gb/s.
             Origin::Cluster if self.is_memory() => LinkSpeed::new(1e-3, 10e9),
             // NVMe drives over this network.
@@ -113,7 +113,7 @@ impl LoadSpeeds {
     /// Forgets the speeds of the links that are identified by a worker. The links from the cluster to the worker's host
     /// stay if they are identified by its node, because other workers share them.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
-        for origin in [Origin::Worker, Origin::OwnNode, Origin::Cluster] {
+        for origin in [Origin::Worker, Origin::LocalNode, Origin::Cluster] {
             for tier in [Tier::Host, Tier::Nvme, Tier::Remote] {
                 // Without a node, the link from the cluster is identified by the worker too.
                 let link = SourceTier { origin, tier }.link(worker, None);

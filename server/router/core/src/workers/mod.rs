@@ -34,7 +34,7 @@ use self::sessions::Sessions;
 pub use self::sessions::{Conversation, NewPrompt, ROUTER_SESSIONS_MAX, SessionTurn};
 pub use self::shortlist::shortlist;
 use self::worker_state::WorkerState;
-pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
+pub use self::worker_state::{ReportOutcome, ReportedUtilization, WorkerReport};
 use self::working_sets::WorkingSets;
 use crate::placement::{
     Candidate, ChangeOutcome, DecodeSpeed, Explanation, LoadPlan, LoadSource, Origin,

@@ -4,7 +4,7 @@ use hearth_proto::ErrorKind;
 
 use super::*;
 use crate::catalog::{PartitionKey, TierPrefix, WorkerKey};
-use crate::placement::{PlaceError, PrefillReport, PrefillWork, TransferReport, WorkerLoad};
+use crate::placement::{PlaceError, PrefillReport, PrefillWork, TransferReport, WorkerUtilization};
 use crate::stored::StoreSources;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -56,7 +56,7 @@ fn placed_requests_count_until_they_are_over() {
     let much_later = NOW_MS + ask(0).expires_in_ms;
     fleet.place(&RoutingRequest { is_dry_run: true, ..ask(99) }, &idle(4), much_later).unwrap();
     assert_eq!(fleet.reservation_count(), 0);
-    assert_eq!(fleet.worker(worker(0), much_later).load, WorkerLoad::default());
+    assert_eq!(fleet.worker(worker(0), much_later).load, WorkerUtilization::default());
 }
 
 #[test]
@@ -271,7 +271,8 @@ fn a_report_ends_the_reservations_of_requests_that_the_worker_does_not_have() {
     }
     fleet.prefill_done(RequestId(1), NOW_MS);
     // The report is from before the end of that prefill.
-    let one = ReportedLoad { waiting_requests: 1, waiting_tokens: 6_400, ..ReportedLoad::default() };
+    let one =
+        ReportedUtilization { waiting_requests: 1, waiting_tokens: 6_400, ..ReportedUtilization::default() };
     let report = WorkerReport { load: Some(one), ..WorkerReport::default() };
     fleet.apply_report(worker(0), &report, NOW_MS + 1_000);
     assert_eq!(fleet.reservation_count(), 3, "the requests may still be in flight");
@@ -281,7 +282,7 @@ fn a_report_ends_the_reservations_of_requests_that_the_worker_does_not_have() {
     assert_eq!((load.queue.total().requests(), load.sequences), (0, 1));
     // The remaining request ends with its completion, and not with the next report.
     fleet.complete(RequestId(1), NOW_MS + ARRIVAL_MS);
-    assert_eq!(fleet.worker(worker(0), NOW_MS + ARRIVAL_MS).load, WorkerLoad::default());
+    assert_eq!(fleet.worker(worker(0), NOW_MS + ARRIVAL_MS).load, WorkerUtilization::default());
 }
 
 #[test]
@@ -304,8 +305,12 @@ fn a_worker_without_events_is_offline_only_if_nothing_else_shows_that_it_runs() 
 #[test]
 fn each_request_counts_once_whether_it_is_reported_or_reserved() {
     let mut fleet = fleet();
-    let load =
-        ReportedLoad { waiting_requests: 4, waiting_tokens: 40_000, running_sequences: 9, blocks: 500 };
+    let load = ReportedUtilization {
+        waiting_requests: 4,
+        waiting_tokens: 40_000,
+        running_sequences: 9,
+        blocks: 500,
+    };
     let report = WorkerReport { load: Some(load), blocks_max: Some(900), ..WorkerReport::default() };
     fleet.apply_report(worker(0), &report, NOW_MS);
     let seen = fleet.worker(worker(0), NOW_MS + 9_000);
@@ -333,7 +338,8 @@ fn a_report_overrides_the_guess_that_prompts_are_computed() {
 
     for waiting_requests in [18, 5, 0] {
         let running_sequences = 20 - waiting_requests;
-        let load = ReportedLoad { waiting_requests, running_sequences, ..ReportedLoad::default() };
+        let load =
+            ReportedUtilization { waiting_requests, running_sequences, ..ReportedUtilization::default() };
         fleet.apply_report(worker(0), &WorkerReport { load: Some(load), ..WorkerReport::default() }, NOW_MS);
         assert_eq!(queued_tokens(&fleet), waiting_requests * 6_400);
     }
@@ -351,7 +357,7 @@ fn the_cost_of_decoding_does_not_depend_on_the_size_of_blocks() {
 #[test]
 fn reports_mark_full_workers() {
     let mut fleet = fleet();
-    let load = ReportedLoad { blocks: 1_990, ..ReportedLoad::default() };
+    let load = ReportedUtilization { blocks: 1_990, ..ReportedUtilization::default() };
     let full = WorkerReport { load: Some(load), blocks_max: Some(1_000), ..WorkerReport::default() };
     fleet.apply_report(worker(0), &full, NOW_MS);
     let outcome = fleet.place(&ask(1), &idle(2), NOW_MS).unwrap();
@@ -373,7 +379,7 @@ fn invalid_reports_change_nothing() {
         prefills: vec![prefill; 3],
         node: None,
         transfers: vec![(SourceTier { origin: Origin::Worker, tier: Tier::Host }, transfer)],
-        load: Some(ReportedLoad { blocks: u64::MAX, ..ReportedLoad::default() }),
+        load: Some(ReportedUtilization { blocks: u64::MAX, ..ReportedUtilization::default() }),
         blocks_max: Some(0),
         block_bytes: Some(u64::MAX),
     };
@@ -437,7 +443,10 @@ fn a_restarted_worker_has_no_load() {
     }
     let other = fleet.worker(worker(1), NOW_MS).load;
     fleet.reset_worker(worker(0).id);
-    assert_eq!((fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()), (WorkerLoad::default(), 1));
+    assert_eq!(
+        (fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()),
+        (WorkerUtilization::default(), 1)
+    );
     assert_eq!(fleet.worker(worker(1), NOW_MS).load, other);
 }
 

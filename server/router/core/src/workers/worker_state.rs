@@ -6,7 +6,7 @@ use super::load_speeds::SourceTier;
 use crate::cost::{
     PLACEMENT_COUNT_MAX, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport, check_count,
 };
-use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerLoad};
+use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerUtilization};
 
 /// Time for which a report is valid. After it only the reservations count, so that a worker that stops reporting does not
 /// keep its last load for ever.
@@ -22,7 +22,7 @@ pub struct WorkerReport {
     /// The node on the worker's host, to which the loads from other nodes are attributed.
     pub node: Option<NodeId>,
     /// The current load.
-    pub load: Option<ReportedLoad>,
+    pub load: Option<ReportedUtilization>,
     /// Capacity of the GPU memory in blocks.
     pub blocks_max: Option<u64>,
     /// Bytes of a block over all ranks of the worker.
@@ -31,7 +31,7 @@ pub struct WorkerReport {
 
 /// The load that a worker reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReportedLoad {
+pub struct ReportedUtilization {
     /// Prefills that are waiting or running.
     pub waiting_requests: u64,
     /// Tokens of the prefills that are waiting or running.
@@ -73,7 +73,7 @@ pub(super) struct WorkerState {
     pub(super) prefill: PrefillModel,
     /// True once `prefill` has learned from a measurement.
     pub(super) has_measured_prefill: bool,
-    load: Option<LatestLoad>,
+    load: Option<LatestUtilization>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
     /// True if the source of the worker's events does not respond.
@@ -84,8 +84,8 @@ pub(super) struct WorkerState {
 
 /// The part of a worker's latest load that had no reservation.
 #[derive(Clone, Copy, Debug)]
-struct LatestLoad {
-    load: WorkerLoad,
+struct LatestUtilization {
+    load: WorkerUtilization,
     reported_ms: u64,
 }
 
@@ -122,7 +122,7 @@ impl WorkerState {
     pub(super) fn update(
         &mut self,
         report: &WorkerReport,
-        reserved: WorkerLoad,
+        reserved: WorkerUtilization,
         now_ms: u64,
         report_outcome: &mut ReportOutcome,
     ) {
@@ -130,7 +130,7 @@ impl WorkerState {
         if let Some(load) = report.load {
             let outcome = load.check();
             if outcome.is_ok() {
-                self.load = Some(LatestLoad { load: load.beyond(reserved), reported_ms: now_ms });
+                self.load = Some(LatestUtilization { load: load.beyond(reserved), reported_ms: now_ms });
             }
             report_outcome.count(outcome);
         }
@@ -152,14 +152,14 @@ impl WorkerState {
 
     /// Returns the load that placements assume for the worker: `reserved`, which is the sum of its reservations, and the
     /// other requests in its latest report.
-    pub(super) fn load(&self, reserved: WorkerLoad, now_ms: u64) -> WorkerLoad {
-        let Some(LatestLoad { load, reported_ms }) = self.load else { return reserved };
+    pub(super) fn load(&self, reserved: WorkerUtilization, now_ms: u64) -> WorkerUtilization {
+        let Some(LatestUtilization { load, reported_ms }) = self.load else { return reserved };
         let age_ms = now_ms.saturating_sub(reported_ms);
         if age_ms <= REPORT_VALID_MS { reserved.plus(load) } else { reserved }
     }
 }
 
-impl ReportedLoad {
+impl ReportedUtilization {
     pub(super) fn check(self) -> Result<(), RangeError> {
         for figure in [self.waiting_requests, self.waiting_tokens, self.running_sequences, self.blocks] {
             check_count("a figure of a worker's load", figure, 0, PLACEMENT_COUNT_MAX)?;
@@ -174,11 +174,11 @@ impl ReportedLoad {
 
     /// Returns the load of the requests that have bypassed the router. The others count through their reservations, which
     /// end with the request and not with the next report.
-    fn beyond(self, reserved: WorkerLoad) -> WorkerLoad {
-        let mut load = WorkerLoad {
+    fn beyond(self, reserved: WorkerUtilization) -> WorkerUtilization {
+        let mut load = WorkerUtilization {
             sequences: self.request_count().saturating_sub(reserved.sequences),
             blocks: self.blocks.saturating_sub(reserved.blocks),
-            ..WorkerLoad::default()
+            ..WorkerUtilization::default()
         };
         let queue = reserved.queue.total();
         // A reserved request may have ended its prefill since the worker has measured its load.

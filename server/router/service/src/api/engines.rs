@@ -27,7 +27,7 @@ use crate::ingest::{
     EngineReports, REPORT_INTERVAL_MS_MIN, check_report, decode_layout, model_tag_of, registration_id,
     sender_host,
 };
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::unix_ms;
 
 /// Age at which the registration of a layout in use is renewed. Each renewal is a commit, so most reports skip it.
@@ -42,7 +42,7 @@ const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The gRPC service.
 pub(crate) struct EnginesApi {
-    pub(crate) node: Arc<OwnNode>,
+    pub(crate) node: Arc<LocalNode>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) reports: Arc<EngineReports>,
 }
@@ -84,8 +84,9 @@ impl Engines for EnginesApi {
 
         // The router also works while the cluster cannot commit, so it gets the report even if the registration has
         // failed.
-        let own_node = cluster.node(cluster.node_id()).ok_or(RouterUnavailable::Starting)?;
-        let host = sender.map(|sender| sender_host(sender.0, &own_node.control_address)).unwrap_or_default();
+        let local_node = cluster.node(cluster.node_id()).ok_or(RouterUnavailable::Starting)?;
+        let host =
+            sender.map(|sender| sender_host(sender.0, &local_node.control_address)).unwrap_or_default();
         let response = self.deliver_report(namespace, report, host, deadline).await?;
         registration_result.map_err(|error| status_of(&error))?;
         Ok(Response::new(ReportEngineResponse { other_traits, ..response }))

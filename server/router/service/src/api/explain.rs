@@ -28,7 +28,7 @@ use super::lookup_result::LookupResult;
 use super::stored::StoredSegments;
 use crate::error::ApiError;
 use crate::forwarding::{FORWARD_TIMEOUT, scope_of};
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::NamespaceBudget;
 
 /// Largest number of concurrent explanations, because each one calls other nodes.
@@ -83,7 +83,7 @@ struct NodeRecords {
 
 /// Answers `ExplainMiss`, and limits the number of concurrent explanations.
 pub(crate) struct Explainer {
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     lookup: Arc<PrefixLookup>,
     causes: MissCauses,
@@ -92,7 +92,7 @@ pub(crate) struct Explainer {
 
 impl Explainer {
     pub(crate) fn new(
-        node: Arc<OwnNode>,
+        node: Arc<LocalNode>,
         catalog: Arc<Catalog>,
         lookup: Arc<PrefixLookup>,
         causes: MissCauses,

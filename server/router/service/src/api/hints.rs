@@ -26,14 +26,14 @@ use super::chain::ChainQuery;
 use super::lookup_result::LookupResult;
 use super::stored::LayoutLookup;
 use crate::error::ApiError;
-use crate::node::{HintTarget, OwnNode, PrefetchCall, block_ids};
+use crate::node::{HintTarget, LocalNode, PrefetchCall, block_ids};
 use crate::tenancy::NamespaceBudget;
 
 /// Time for which a hint waits for its blocks, or a prefetch runs. An engine saves a prompt within seconds.
 const HINT_TIMEOUT: Duration = Duration::from_secs(60);
 /// First pause of a hint that waits for its blocks. Each further pause is twice as long.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// Time after the last segment of a prompt by which its checkpoints are stored too.
+/// Time after the last segment of a prompt by which its snapshots are stored too.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 /// Memory for the keys of the hints in progress: those of 4,000 prompts of 128,000 tokens (INV-BOUND).
 const KEYS_BYTES_MAX: usize = 256 << 20;
@@ -44,7 +44,7 @@ const PREFIXES_MAX: usize = 64;
 
 /// Answers `HintPrompt`, and owns the tasks that carry out hints.
 pub(crate) struct Hinter {
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     placer: Arc<Placer>,
     memory: NamespaceBudget,
     threads: Handle,
@@ -52,7 +52,7 @@ pub(crate) struct Hinter {
 }
 
 /// A retention or a demotion of blocks.
-struct RankChange {
+struct RetentionChange {
     namespace: NamespaceId,
     blocks: SeriesBlocks,
     /// `None` for a demotion.
@@ -70,7 +70,7 @@ struct Prefetch {
 impl Hinter {
     /// The tasks of hints run on `threads`, and end when `stop` is cancelled.
     pub(crate) fn new(
-        node: Arc<OwnNode>,
+        node: Arc<LocalNode>,
         placer: Arc<Placer>,
         threads: Handle,
         stop: CancellationToken,
@@ -171,7 +171,7 @@ impl Hinter {
     fn spawn(
         &self,
         namespace: NamespaceId,
-        changes: Vec<RankChange>,
+        changes: Vec<RetentionChange>,
         used: Vec<SeriesBlocks>,
         prefetch: Option<Prefetch>,
     ) -> Result<(), ApiError> {
@@ -260,19 +260,19 @@ fn rank_changes(
     keys: &PromptKeys,
     retentions: &[(u32, Retention)],
     demote_from: Option<u32>,
-) -> Vec<RankChange> {
+) -> Vec<RetentionChange> {
     let mut changes = Vec::new();
     let mut start = 0;
     for &(end, retention) in retentions {
         let end = end.min(demote_from.unwrap_or(u32::MAX));
         for blocks in keys.ending_in(&(start..end)) {
-            changes.push(RankChange { namespace, blocks, retention: Some(retention) });
+            changes.push(RetentionChange { namespace, blocks, retention: Some(retention) });
         }
         start = end;
     }
     if let Some(first_token) = demote_from {
         for blocks in keys.beginning_from(first_token) {
-            changes.push(RankChange { namespace, blocks, retention: None });
+            changes.push(RetentionChange { namespace, blocks, retention: None });
         }
     }
     changes.retain(|change| !change.blocks.keys.is_empty());
@@ -280,7 +280,7 @@ fn rank_changes(
 }
 
 /// Applies changes to their blocks as these appear in the directory, until all segments have appeared.
-async fn change_ranks(changes: Vec<RankChange>, cluster: &Cluster, target: &dyn HintTarget) {
+async fn change_ranks(changes: Vec<RetentionChange>, cluster: &Cluster, target: &dyn HintTarget) {
     let mut pause = FIRST_PAUSE;
     let mut changed_count = 0;
     let mut is_last_round = false;
@@ -297,23 +297,23 @@ async fn change_ranks(changes: Vec<RankChange>, cluster: &Cluster, target: &dyn 
         }
 
         let mut lacks_segments = false;
-        let mut lacks_checkpoints = false;
+        let mut lacks_snapshots = false;
         for (change, keys) in changes.iter().zip(stored) {
             let is_incomplete = keys.len() < change.blocks.keys.len();
             lacks_segments |= is_incomplete && !change.blocks.is_checkpoint;
-            lacks_checkpoints |= is_incomplete && change.blocks.is_checkpoint;
+            lacks_snapshots |= is_incomplete && change.blocks.is_checkpoint;
         }
-        if is_last_round || !(lacks_segments || lacks_checkpoints) {
+        if is_last_round || !(lacks_segments || lacks_snapshots) {
             return;
         }
-        // Most checkpoints are never stored. The others follow their segments closely, so they get one more round.
+        // Most snapshots are never stored. The others follow their segments closely, so they get one more round.
         is_last_round = !lacks_segments;
         tokio::time::sleep(if is_last_round { LAST_PAUSE } else { pause }).await;
         pause *= 2;
     }
 }
 
-impl RankChange {
+impl RetentionChange {
     /// Returns the keys of the blocks whose parts are all stored, from the end of the prompt to its start.
     ///
     /// The ranks of an engine save at different times. A part that arrived after the change would keep its old rank, and
@@ -323,7 +323,7 @@ impl RankChange {
             let replicas = cluster.lookup(self.namespace, parts).replicas;
             replicas.iter().map(|replicas| !replicas.is_empty()).collect()
         };
-        // Most checkpoints are never stored, which their first part shows already.
+        // Most snapshots are never stored, which their first part shows already.
         let begun = self.blocks.keys.iter().zip(are_stored(&self.blocks.first_parts()));
         let mut keys: Vec<BlockKey> =
             begun.filter(|(_, is_stored)| *is_stored).map(|(key, _)| *key).collect();

@@ -19,7 +19,7 @@ use super::lookup_result::{LookupResult, WorkerHoldings};
 use super::stored::{LayoutLookup, StoreLookup, StoreMatches};
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::partition_names::DEFAULT_TENANT;
 use crate::usage::RecentUsage;
 
@@ -30,7 +30,7 @@ thread_local! {
 
 /// Combines what the workers hold of a chain with what the nodes store of it.
 pub(crate) struct PrefixLookup {
-    pub(crate) node: Arc<OwnNode>,
+    pub(crate) node: Arc<LocalNode>,
     pub(crate) catalog: Arc<Catalog>,
     pub(crate) store: StoreLookup,
     pub(crate) causes: MissCauses,

@@ -16,7 +16,7 @@ use hearth_router::stored::{HashedPrompt, PromptKeys, StoredLayout, StoredPrefix
 
 use super::engines::layouts_of_model;
 use crate::ingest::{EngineReports, ModelEngines, ReportingEngine, ServingEngines, decode_layout};
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::partition_names::DEFAULT_TENANT;
 
 /// Limit of the layouts that one request is looked up in, because each one hashes the prompt.
@@ -104,7 +104,7 @@ struct KeySpace<'a> {
 
 /// Finds the blocks of a prompt that the nodes store.
 pub(crate) struct StoreLookup {
-    pub(crate) node: Arc<OwnNode>,
+    pub(crate) node: Arc<LocalNode>,
     pub(crate) reports: Arc<EngineReports>,
 }
 

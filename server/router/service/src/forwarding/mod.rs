@@ -38,7 +38,7 @@ pub(crate) use self::http::forward_http;
 pub(crate) use self::service::RouterNodesService;
 use crate::ingest::Registry;
 use crate::json::ErrorResponse;
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 
 /// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
 /// been replaced.
@@ -85,14 +85,14 @@ pub(crate) enum RouterUnavailable {
 
 /// Decides which node answers a call, and owns the connection to the router.
 pub(crate) struct Forwarder {
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     registry: Arc<Registry>,
     /// The connection over which this node has last forwarded a call.
     connection: Mutex<Option<Arc<RouterConnection>>>,
 }
 
 impl Forwarder {
-    pub(crate) fn new(node: Arc<OwnNode>, registry: Arc<Registry>) -> Self {
+    pub(crate) fn new(node: Arc<LocalNode>, registry: Arc<Registry>) -> Self {
         Self { node, registry, connection: Mutex::default() }
     }
 

@@ -19,11 +19,11 @@ use tower::ServiceExt;
 
 use super::{Forwarder, scope_of};
 use crate::ingest::EngineReports;
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 
 /// The gRPC service.
 pub(crate) struct RouterNodesService {
-    pub(crate) node: Arc<OwnNode>,
+    pub(crate) node: Arc<LocalNode>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) reports: Arc<EngineReports>,
     pub(crate) cluster_id: ClusterId,

@@ -26,7 +26,7 @@ use super::reports::EngineReports;
 use super::sources::{EventSink, SourceStatus, StatusView, ZmqSubscriber};
 use super::{EngineFeed, PublisherAddress};
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::{split_namespace, with_namespace};
 use crate::usage::RecentUsage;
@@ -56,7 +56,7 @@ pub(crate) struct Registry {
     entries: Mutex<RegistryEntries>,
     /// Whether this node is the router and has applied the registrations.
     is_active: AtomicBool,
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     fleets: Arc<Fleets>,
     reports: Arc<EngineReports>,
@@ -124,7 +124,7 @@ struct PublisherCounts {
 
 impl Registry {
     pub(crate) fn new(
-        node: Arc<OwnNode>,
+        node: Arc<LocalNode>,
         catalog: Arc<Catalog>,
         fleets: Arc<Fleets>,
         reports: Arc<EngineReports>,

@@ -12,7 +12,7 @@ use hearth_proto::router::{
 use hearth_proto::{NamespaceId, NodeId, Tier};
 use hearth_router::catalog::{Catalog, WorkerKey};
 use hearth_router::placement::{Origin, PrefillReport, TransferReport};
-use hearth_router::workers::{FamilyId, ReportedLoad, SourceTier, WorkerReport};
+use hearth_router::workers::{FamilyId, ReportedUtilization, SourceTier, WorkerReport};
 use metrics::counter;
 use parking_lot::Mutex;
 
@@ -23,7 +23,7 @@ use super::sharing::{self, RunningEngine};
 use super::sources::EventInboxes;
 use crate::error::ApiError;
 use crate::metrics::RouterMetrics;
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
 use crate::unix_ms;
@@ -33,7 +33,7 @@ pub(crate) struct EngineReports {
     table: Mutex<EngineTable>,
     /// The registry opens an inbox for each engine whose forwarded events it follows.
     pub(super) inboxes: Arc<EventInboxes>,
-    node: Arc<OwnNode>,
+    node: Arc<LocalNode>,
     catalog: Arc<Catalog>,
     fleets: Arc<Fleets>,
     metrics: Arc<RouterMetrics>,
@@ -41,7 +41,7 @@ pub(crate) struct EngineReports {
 
 impl EngineReports {
     pub(crate) fn new(
-        node: Arc<OwnNode>,
+        node: Arc<LocalNode>,
         catalog: Arc<Catalog>,
         fleets: Arc<Fleets>,
         metrics: Arc<RouterMetrics>,
@@ -459,12 +459,12 @@ fn source_of(measure: &router::TransferMeasure) -> Result<SourceTier, ApiError> 
     } else if measure.transport() == router::Transport::Unspecified {
         Origin::Worker
     } else {
-        Origin::OwnNode
+        Origin::LocalNode
     };
     Ok(SourceTier { origin, tier })
 }
 
-fn reported_load(load: &router::WorkerLoad) -> ReportedLoad {
+fn reported_load(load: &router::WorkerLoad) -> ReportedUtilization {
     let router::WorkerLoad { waiting_requests, waiting_tokens, running_sequences, blocks } = *load;
-    ReportedLoad { waiting_requests, waiting_tokens, running_sequences, blocks }
+    ReportedUtilization { waiting_requests, waiting_tokens, running_sequences, blocks }
 }

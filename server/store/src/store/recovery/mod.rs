@@ -143,14 +143,14 @@ fn recover(
     let volume = Volume::new(slabs, config.extent_bytes as u64, &metadata.extents);
 
     let saved_time = SavedTime::resume(metadata.clock, &core.clock);
-    let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata, saved_time);
+    let mut loader = IndexRecovery::new(core, &volume, extent_sectors, &metadata, saved_time);
     let unreadable_count = disk_index.blocks(&mut |entry| loader.add(&entry))?;
     loader.resolve_overlaps();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
         loader.reuse_failed_extents(&metadata.extents);
     }
     loader.put_extents_in_service();
-    let IndexLoader { space, mut changes, mut report, .. } = loader;
+    let IndexRecovery { space, mut changes, mut report, .. } = loader;
 
     report.failed_extents = space.failed_count() as u64;
     log_failed_extents(&report, &metadata.extents);
@@ -183,7 +183,7 @@ fn reserve_generations(first_generation: u64, changes: &mut DiskIndexChanges) ->
 }
 
 /// Loads the entries of the index on disk into memory.
-struct IndexLoader<'a> {
+struct IndexRecovery<'a> {
     core: &'a Core,
     space: SpaceMap,
     volume: &'a Volume,
@@ -198,7 +198,7 @@ struct IndexLoader<'a> {
     report: RecoveryReport,
 }
 
-impl<'a> IndexLoader<'a> {
+impl<'a> IndexRecovery<'a> {
     /// Creates a loader whose space map has all extents of `volume`, none of them in service yet. Extents that the index
     /// on disk lists as failed are marked so.
     fn new(

@@ -18,7 +18,7 @@ use std::ops::ControlFlow;
 use hearth_proto::NamespaceId;
 use parking_lot::Mutex;
 
-use self::namespace::{EvictableNamespace, Turn};
+use self::namespace::{EvictableNamespace, EvictionBound};
 use self::shares::{Shares, fair_share};
 use crate::arena::space::{SpaceMap, record_sectors};
 use crate::eviction::{BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, QueuedBlock, Tick};
@@ -64,7 +64,7 @@ pub(crate) struct Evictor {
     /// All namespaces with blocks or a quota.
     namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
     /// All those namespaces in the order of eviction.
-    turns: BTreeSet<(Turn, NamespaceId)>,
+    turns: BTreeSet<(EvictionBound, NamespaceId)>,
     /// The namespaces whose turns expire, by that time in microseconds.
     turn_expiries: BTreeSet<(u64, NamespaceId)>,
     /// The namespaces that exceed their quotas.
@@ -105,7 +105,7 @@ impl Evictor {
         for id in ids {
             self.update(id, |namespace, _| {
                 namespace.quota_bytes = quotas.get(&id).copied();
-                namespace.turn = Turn::Unknown;
+                namespace.turn = EvictionBound::Unknown;
             });
         }
     }
@@ -127,7 +127,7 @@ impl Evictor {
                 namespace.expire(now_us, blocks);
                 namespace.limit_raised(quota_bytes / RAISED_DIVISOR, now_us, blocks);
                 // Blocks that were busy may be free by now.
-                namespace.turn = Turn::Unknown;
+                namespace.turn = EvictionBound::Unknown;
             });
         }
 
@@ -137,7 +137,7 @@ impl Evictor {
             }
             let Some(victim) = self.next(now_us, blocks) else { return false };
             // The namespaces that exceed their quotas may have only pinned or leased blocks.
-            if !matches!(self.turns.first(), Some((Turn::OverQuota(_), _))) {
+            if !matches!(self.turns.first(), Some((EvictionBound::OverQuota(_), _))) {
                 return false;
             }
             let is_evicted = blocks.evict(self, victim, EvictionGoal::Quota);
@@ -153,7 +153,7 @@ impl Evictor {
     fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
         loop {
             let (turn, id) = *self.turns.first()?;
-            if matches!(turn, Turn::Busy { .. } | Turn::Empty) {
+            if matches!(turn, EvictionBound::Busy { .. } | EvictionBound::Empty) {
                 return None;
             }
             let victim = self.update(id, |namespace, shares| namespace.find_victim(shares, now_us, blocks));
@@ -290,11 +290,13 @@ impl Evictor {
         let expired = self.turn_expiries.iter().take_while(|(at_us, _)| *at_us <= now_us);
         let mut outdated: Vec<NamespaceId> = expired.map(|(_, id)| *id).collect();
         // Blocks that were busy may be free by now.
-        let busy = self.turns.range((Turn::Busy { at_us: 0 }, NamespaceId(0))..(Turn::Empty, NamespaceId(0)));
+        let busy = self.turns.range(
+            (EvictionBound::Busy { at_us: 0 }, NamespaceId(0))..(EvictionBound::Empty, NamespaceId(0)),
+        );
         outdated.extend(busy.take(BUSY_RETRIES_MAX).map(|(_, id)| *id));
         for id in outdated {
             self.update(id, |namespace, _| {
-                namespace.turn = Turn::Unknown;
+                namespace.turn = EvictionBound::Unknown;
                 namespace.turn_expires_at_us = None;
             });
         }
@@ -314,8 +316,8 @@ impl Evictor {
             self.update(*id, |namespace, _| {
                 namespace.expire(now_us, blocks);
                 // Only these turns depend on the shares.
-                if let Turn::Protected { .. } = namespace.turn {
-                    namespace.turn = Turn::Unknown;
+                if let EvictionBound::Protected { .. } = namespace.turn {
+                    namespace.turn = EvictionBound::Unknown;
                 }
                 raised_bytes.push(namespace.raised_bytes);
             });

@@ -20,7 +20,7 @@ pub(super) struct EvictableNamespace {
     pub(super) raised_bytes: u64,
     /// `None` is unlimited.
     pub(super) quota_bytes: Option<u64>,
-    pub(super) turn: Turn,
+    pub(super) turn: EvictionBound,
     /// The time from which `turn` may be too late, because a retention or the protection of the namespace ends.
     pub(super) turn_expires_at_us: Option<u64>,
 }
@@ -29,7 +29,7 @@ pub(super) struct EvictableNamespace {
 ///
 /// A turn is a lower bound, because a use only makes a block more valuable, and any other change resets the turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Turn {
+pub(super) enum EvictionBound {
     /// The namespace has changed, so its queues must be read again.
     Unknown,
     /// The namespace exceeds its quota, and its next victim has this value.
@@ -52,7 +52,7 @@ impl EvictableNamespace {
             charged_bytes: 0,
             raised_bytes: 0,
             quota_bytes: None,
-            turn: Turn::Unknown,
+            turn: EvictionBound::Unknown,
             turn_expires_at_us: None,
         }
     }
@@ -68,18 +68,23 @@ impl EvictableNamespace {
         self.turn_expires_at_us = self.queues.next_expiry_us();
         let victim = self.queues.next(Tick::from_us(now_us), blocks);
         let Some(value) = victim.and_then(|victim| blocks.value(victim, LockMode::Wait)) else {
-            self.turn = if self.charged_bytes == 0 { Turn::Empty } else { Turn::Busy { at_us: now_us } };
+            self.turn = if self.charged_bytes == 0 {
+                EvictionBound::Empty
+            } else {
+                EvictionBound::Busy { at_us: now_us }
+            };
             return None;
         };
 
         if self.exceeds_quota() {
-            self.turn = Turn::OverQuota(value);
+            self.turn = EvictionBound::OverQuota(value);
         } else if let Some(until_us) = self.protected_until_us(shares, now_us, blocks) {
-            self.turn =
-                Turn::Protected { pool_bytes: Reverse(shares.pool_bytes(self.id, self.charged_bytes)) };
+            self.turn = EvictionBound::Protected {
+                pool_bytes: Reverse(shares.pool_bytes(self.id, self.charged_bytes)),
+            };
             self.turn_expires_at_us = Some(self.turn_expires_at_us.unwrap_or(u64::MAX).min(until_us));
         } else {
-            self.turn = Turn::Unprotected(value);
+            self.turn = EvictionBound::Unprotected(value);
         }
         victim
     }
@@ -111,7 +116,7 @@ impl EvictableNamespace {
     }
 
     pub(super) fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
-        self.turn = Turn::Unknown;
+        self.turn = EvictionBound::Unknown;
         self.charged_bytes += u64::from(queued.charged_bytes);
         if queued.priority.level.is_raised() {
             self.raised_bytes += u64::from(queued.charged_bytes);
@@ -120,7 +125,7 @@ impl EvictableNamespace {
     }
 
     pub(super) fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
-        self.turn = Turn::Unknown;
+        self.turn = EvictionBound::Unknown;
         self.charged_bytes -= u64::from(queued.charged_bytes);
         if queued.priority.level.is_raised() {
             self.raised_bytes -= u64::from(queued.charged_bytes);

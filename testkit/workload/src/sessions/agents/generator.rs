@@ -63,7 +63,7 @@ struct TurnReasoning {
 }
 
 /// Numbers of tokens in the answer to a request.
-struct AnswerTokens {
+struct OutputTokens {
     /// All tokens, reasoning included.
     tokens: u64,
     /// Tokens of the reasoning, with which the answer starts.
@@ -331,13 +331,13 @@ impl<'a> SessionGenerator<'a> {
 
     /// Draws the length of an answer, and how much of it is reasoning. `reasoning_share` is the probability that an answer
     /// has any reasoning, and `reasoning_token_share` is the part of its tokens that the reasoning then takes.
-    fn draw_answer(&self, rng: &mut ChaCha12Rng) -> AnswerTokens {
+    fn draw_answer(&self, rng: &mut ChaCha12Rng) -> OutputTokens {
         let tokens = self.params.output_tokens.draw_count(rng);
         // The share is drawn even if it is not used. Skipping a draw would change the workload of every seed.
         let reasoning_token_share = self.params.reasoning_token_share.draw(rng);
         let has_reasoning = rng.random_bool(self.params.reasoning_share);
         let reasoning = if has_reasoning { (tokens as f64 * reasoning_token_share) as u64 } else { 0 };
-        AnswerTokens { tokens, reasoning }
+        OutputTokens { tokens, reasoning }
     }
 
     /// Draws the number of tokens that tools or the user add to the context of a main agent after its request with the
@@ -366,7 +366,7 @@ impl<'a> SessionGenerator<'a> {
         &mut self,
         context: &mut ConversationContext,
         at: Duration,
-        answer: &AnswerTokens,
+        answer: &OutputTokens,
     ) -> Result<Request, TreeFull> {
         let input_tokens = context.tokens;
         let prompt = context.tip;

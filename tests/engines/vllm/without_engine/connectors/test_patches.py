@@ -24,7 +24,7 @@ __all__ = ["engine", "own_node"]
 ENTRIES = {name: entry for name, entry in vars(table).items() if name.startswith("VLLM_") and isinstance(entry, Entry)}
 NEEDED_BY_SCHEDULER = [
     *(table.VLLM_WEIGHT_CHANGES, table.VLLM_OFFLOADED_WEIGHTS, table.VLLM_CPU_WEIGHTS, table.VLLM_STEP_OUTPUTS),
-    *(table.VLLM_CHECKPOINTS, table.VLLM_FINAL_STEPS, table.VLLM_RESETS),
+    *(table.VLLM_SNAPSHOTS, table.VLLM_FINAL_STEPS, table.VLLM_RESETS),
 ]
 
 

@@ -46,7 +46,7 @@ def wait_for_tokens(node: Node, model: str, **expected: int) -> None:
 
 @pytest.mark.parametrize("model", MODELS)
 def test_the_router_predicts_the_tokens_that_an_engine_loads(engine: Callable[..., Engine], own_node: Node, model: str):
-    """The longer prompt has its own end, which is no checkpoint."""
+    """The longer prompt has its own end, which is no snapshot."""
     first, second = (engine(model, addr=own_node.addr) for _ in range(2))
     tokens = prompt(1_500)
     first.serve(tokens)

@@ -98,14 +98,14 @@ def test_an_engine_that_drops_its_saves_is_reported_until_it_saves_again(engine,
     until(lambda: own_node.findings() == {})
 
 
-@pytest.mark.parametrize("skipped", ["checkpoints", "segments"])
+@pytest.mark.parametrize("skipped", ["snapshots", "segments"])
 def test_a_constant_lack_of_staging_memory_is_reported(engine, own_node, monkeypatch, skipped: str):
-    if skipped == "checkpoints":
+    if skipped == "snapshots":
         # Segments are staged without this figure.
         monkeypatch.setattr(SegmentSaver, "free_bytes", 0)
     else:
         monkeypatch.setattr(StagingBuffer, "take", lambda *_: None)
-        monkeypatch.setattr(SegmentSaver, "_stage_checkpoint", lambda *_: [])
+        monkeypatch.setattr(SegmentSaver, "_stage_snapshot", lambda *_: [])
     ours = engine("sliding window", ranks=1)
     for _ in range(SKIPPED_SAVES_MIN):
         ours.answer(prompt(600))
@@ -133,8 +133,8 @@ def test_an_engine_with_unknown_weights_is_alone(engine, own_node):
 
 
 @pytest.mark.parametrize("model", ["sliding window", "states"])
-def test_conversations_whose_checkpoints_are_never_saved_are_reported(engine, own_node, monkeypatch, model: str):
-    monkeypatch.setattr(SegmentSaver, "_stage_checkpoint", lambda *_: [])
+def test_conversations_whose_snapshots_are_never_saved_are_reported(engine, own_node, monkeypatch, model: str):
+    monkeypatch.setattr(SegmentSaver, "_stage_snapshot", lambda *_: [])
     first, second, tokens = engine(model), engine(model, instance="second"), prompt(1_500)
     until(lambda: engine_counts(own_node) == [(2, 0)])
     first.serve(tokens)

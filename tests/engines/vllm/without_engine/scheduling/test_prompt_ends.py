@@ -14,7 +14,7 @@ from vllm.v1.request import RequestStatus
 
 import hearth
 from hearth.vllm.connector import caches
-from hearth.vllm.connector.scheduling.machines.checkpoints import CheckpointPlaces
+from hearth.vllm.connector.scheduling.machines.snapshots import SnapshotPositions
 from hearth.vllm.internals.caches import HAS_GROUP_MANAGERS
 from hearth_testkit import Node, until
 
@@ -35,10 +35,10 @@ ENGINES = [
 SAMPLED_TOKEN = 5
 
 
-def checkpoint_keys(ours: Engine, tokens: list[int], ends: list[int]) -> list[bytes]:
+def snapshot_keys(ours: Engine, tokens: list[int], ends: list[int]) -> list[bytes]:
     scheduler = ours.scheduler.connector._scheduler
     request = ours.add(tokens)
-    keys = scheduler._sharing.store.transfers.checkpoint_keys(scheduler._tracked(request), ends)
+    keys = scheduler._sharing.store.transfers.snapshot_keys(scheduler._tracked(request), ends)
     ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
     return keys
 
@@ -115,12 +115,12 @@ def test_any_part_that_vanishes_before_its_load_is_computed(engine: MakeEngine, 
     ours.serve([3])
     segment_format = ours.scheduler.connector._scheduler._sharing.store.format
     lost_parts = [(segment, part) for segment in (0, -1) for part in range(segment_format.segment_parts)]
-    lost_parts += [(None, part) for part in range(segment_format.checkpoint_parts)]
+    lost_parts += [(None, part) for part in range(segment_format.snapshot_parts)]
     for segment, part in lost_parts:
         tokens = prompt(875)
         ours.serve(tokens)
         client, keys = ours.stored_segments(tokens, part)
-        lost = checkpoint_keys(ours, tokens, [864]) if segment is None else [keys[segment]]
+        lost = snapshot_keys(ours, tokens, [864]) if segment is None else [keys[segment]]
         before_next_load(ours, lambda client=client, lost=lost: client.remove(lost, deadline_ms=10_000))
         for tensors in ours._tensors:
             for cache in tensors.values():
@@ -164,7 +164,7 @@ def test_an_engine_saves_a_lost_end_from_its_own_cache(engine: MakeEngine, model
     ours = engine(model, ranks=1)
     tokens = prompt(600)
     ours.serve(tokens)
-    remove(ours, tokens, checkpoint_tokens=592)
+    remove(ours, tokens, snapshot_tokens=592)
     scheduler = ours.scheduler.connector._scheduler
     scheduler._sharing.saves.transfers.recent.clear()
     request = ours.add(tokens)
@@ -180,14 +180,14 @@ def test_an_engine_saves_a_lost_end_from_its_own_cache(engine: MakeEngine, model
     [("two KV heads", None, [864, 992, 1_120]), ("sliding window", None, [864, 992]), ("long states", 32, [864, 992])],
 )
 def test_the_ends_of_earlier_turns_are_demoted(engine: MakeEngine, monkeypatch, model: str, match_tokens, superseded):
-    """The checkpoint after the system prompt stays, and so does that of the previous turn if the model needs one."""
+    """The snapshot after the system prompt stays, and so does that of the previous turn if the model needs one."""
     demoted = record_keys(monkeypatch, "submit_demote")
     ours = engine(model, ranks=1, match_tokens=match_tokens)
     tokens = prompt(1_200)
     ours.serve(tokens[:780] + [2] * 100)
     for length in (875, 1_003, 1_131, 1_200):
         serve_without_own_cache(ours, tokens[:length])
-    expected = set(checkpoint_keys(ours, tokens, superseded))
+    expected = set(snapshot_keys(ours, tokens, superseded))
     until(lambda: demoted >= expected)
     assert demoted == expected
 
@@ -201,15 +201,15 @@ def test_a_snapshot_is_due_once_the_new_segments_outweigh_it(engine: MakeEngine,
     assert scheduler._sharing.store.places.due_tokens > 384
     scheduler._sharing.store.places = replace(scheduler._sharing.store.places, due_tokens=900)
     kinds = {}
-    kind_of = CheckpointPlaces.kind_of
-    monkeypatch.setattr(CheckpointPlaces, "kind_of", lambda *arguments: kinds.setdefault(arguments[2], kind_of(*arguments)))
+    kind_of = SnapshotPositions.kind_of
+    monkeypatch.setattr(SnapshotPositions, "kind_of", lambda *arguments: kinds.setdefault(arguments[2], kind_of(*arguments)))
 
     tokens = prompt(1_500)
     for length in (875, 1_003, 1_131, 1_260, 1_400):
         serve_without_own_cache(ours, tokens[:length])
     assert [end for end in (864, 992, 1_120, 1_248, 1_376) if kinds[end] != "transient snapshot"] == [992]
     assert kinds[992] == "due snapshot"
-    expected = set(checkpoint_keys(ours, tokens, [864, 1_120]))
+    expected = set(snapshot_keys(ours, tokens, [864, 1_120]))
     until(lambda: demoted >= expected)
     assert demoted == expected
 
@@ -232,7 +232,7 @@ def test_a_hint_for_a_prompt_includes_its_end(engine: MakeEngine, monkeypatch):
     action = {"action_type": "kv.pin", "action_version": "1.0", "payload": {"token_end": 600, "duration_ms": 1_000}}
     ours.serve(tokens, extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
     _, segment_keys = ours.stored_segments(tokens)
-    expected = {*segment_keys, *checkpoint_keys(ours, tokens, [592])}
+    expected = {*segment_keys, *snapshot_keys(ours, tokens, [592])}
     until(lambda: pinned == expected)
 
 

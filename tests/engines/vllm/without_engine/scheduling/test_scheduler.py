@@ -87,7 +87,7 @@ def make_scheduler(
     create = partial(Scheduler, config, make_cache(config, **cache), Settings.read(options), Guard("vLLM"), control_calls)
     scheduler = CreatingScheduler(create).created
     blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
-    scheduler.own_cache.manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
+    scheduler.gpu_cache.manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
     if is_registered:
         report(scheduler, registrations=REGISTRATIONS)
     return scheduler

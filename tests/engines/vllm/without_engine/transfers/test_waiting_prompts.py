@@ -54,7 +54,7 @@ def test_a_waiting_prompt_is_evicted_after_newer_idle_ones(engine: Callable[...,
     waiting, idle = prompt(900), prompt(900)
     for tokens in (waiting, idle):
         writer.serve(tokens)
-    # The load ends with a checkpoint after the last whole segment.
+    # The load ends with a snapshot after the last whole segment.
     stored_tokens = ours.serve(idle)
     assert stored_tokens > 768
     flood(cluster[0], 50)
@@ -66,7 +66,7 @@ def test_a_waiting_prompt_is_evicted_after_newer_idle_ones(engine: Callable[...,
     assert [engine(model).serve(tokens) for tokens in (waiting, idle)] == [stored_tokens, 0]
 
 
-def test_a_checkpoint_that_is_stored_during_the_wait_is_kept(engine: Callable[..., Engine], cluster: list[Node]):
+def test_a_snapshot_that_is_stored_during_the_wait_is_kept(engine: Callable[..., Engine], cluster: list[Node]):
     writer, ours, waiting, idle = engine("sliding window"), engine("sliding window"), prompt(900), prompt(900)
     ours.serve(prompt(10))
     ours.add(waiting)
@@ -89,7 +89,7 @@ def test_a_prompt_is_kept_while_it_waits_for_pages(engine: Callable[..., Engine]
     monkeypatch.setattr(scheduler._admission, "has_capacity", lambda _: False)
     name = ours.add(tokens).request_id
     until(lambda: ours.step() or isinstance(scheduler._requests[name].load.state, WaitingForPages))
-    until(lambda: ours.step() or scheduler._waiting_prompts._prompts[name].checkpoint_end > 768)
+    until(lambda: ours.step() or scheduler._waiting_prompts._prompts[name].snapshot_end > 768)
 
 
 def test_a_waiting_prompt_that_exceeds_the_store_leaves_space_for_others(engine, cluster: list[Node], monkeypatch):

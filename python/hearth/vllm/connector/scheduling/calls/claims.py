@@ -4,7 +4,7 @@ import time
 
 from ..machines.load_actions import Claim, ClaimResult
 from ..request_state import TrackedRequest
-from ..shared_prefill import PrefillTurn, SharedPrefill
+from ..shared_prefill import PrefillClaim, SharedPrefill
 from ..store import EngineStore
 from .lookups import Lookups
 
@@ -28,14 +28,14 @@ class Claims:
             return None
 
         stored_segments = turn.stored
-        checkpoint_end = 0
-        if self._store.shape.groups.needs_checkpoints:
-            # The last key of the turn is that of the checkpoint.
+        snapshot_end = 0
+        if self._store.shape.groups.needs_snapshots:
+            # The last key of the turn is that of the snapshot.
             stored_segments = min(turn.stored, len(turn.keys) - 1)
             if turn.stored == len(turn.keys):
-                checkpoint_end = turn.checkpoint_end
+                snapshot_end = turn.snapshot_end
         stored_end = (turn.first + stored_segments) * self._store.geometry.segment_tokens
-        return ClaimResult(stored_end, checkpoint_end, turn.load_by)
+        return ClaimResult(stored_end, snapshot_end, turn.load_by)
 
     def move(self, tracked: TrackedRequest, end: int) -> bool:
         """Moves the claim of a request to the first segment after a step that ends at `end`, if the request holds a claim.
@@ -46,8 +46,8 @@ class Claims:
         if turn is None:
             return False
         computed_keys = end // self._store.geometry.segment_tokens
-        # The key of the checkpoint follows those of the segments in a turn, so a computed checkpoint counts as one more key.
-        if 0 < turn.checkpoint_end <= end:
+        # The key of the snapshot follows those of the segments in a turn, so a computed snapshot counts as one more key.
+        if 0 < turn.snapshot_end <= end:
             computed_keys += 1
         return self._shared_prefill.compute(turn, computed_keys)
 
@@ -57,20 +57,20 @@ class Claims:
             self._shared_prefill.end(tracked.calls.turn)
         tracked.calls.turn = None
 
-    def _begin(self, tracked: TrackedRequest, claim: Claim) -> PrefillTurn:
-        """Starts to claim the segments that Hearth lacks for a request, and then its last checkpoint if the model needs one."""
+    def _begin(self, tracked: TrackedRequest, claim: Claim) -> PrefillClaim:
+        """Starts to claim the segments that Hearth lacks for a request, and then its last snapshot if the model needs one."""
         store = self._store
         first_segment = claim.stored_end // store.geometry.segment_tokens
         keys = store.transfers.segment_keys(tracked, first_segment, claim.last // store.geometry.segment_tokens)
-        checkpoint_end = 0
-        if store.shape.groups.needs_checkpoints:
-            checkpoint_end = min(claim.last, store.places.prompt_end(tracked.request))
-            if checkpoint_end > claim.loadable_end:
-                keys = keys + store.transfers.checkpoint_keys(tracked, [checkpoint_end])
+        snapshot_end = 0
+        if store.shape.groups.needs_snapshots:
+            snapshot_end = min(claim.last, store.places.prompt_end(tracked.request))
+            if snapshot_end > claim.loadable_end:
+                keys = keys + store.transfers.snapshot_keys(tracked, [snapshot_end])
             else:
-                # The request loads its last checkpoint, so there is nothing that another engine could compute for it.
-                checkpoint_end = 0
+                # The request loads its last snapshot, so there is nothing that another engine could compute for it.
+                snapshot_end = 0
                 keys = []
         turn = self._shared_prefill.begin(store.first_parts, tracked.name, keys, first_segment, time.monotonic())
-        turn.checkpoint_end = checkpoint_end
+        turn.snapshot_end = snapshot_end
         return turn

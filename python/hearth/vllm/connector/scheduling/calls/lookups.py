@@ -23,21 +23,21 @@ class Lookups:
         self._timeout_ms = timeout_ms
 
     def begin_for_load(self, tracked: TrackedRequest, first: int, last: int) -> None:
-        """Prepares the lookup of the segments that overlap the tokens from `first` to `last`, and of checkpoints among them."""
+        """Prepares the lookup of the segments that overlap the tokens from `first` to `last`, and of snapshots among them."""
         store = self._store
         lookup = self._look_up_segments(tracked, first, last, ceil(last / store.geometry.segment_tokens))
         tracked.calls.lookup = lookup
-        if store.shape.groups.needs_checkpoints:
-            # Few positions have a checkpoint, and each has many parts, so only the first part is looked up at first.
-            self._look_up_checkpoints(tracked, lookup, store.first_parts, store.geometry.matches(first, last))
+        if store.shape.groups.needs_snapshots:
+            # Few positions have a snapshot, and each has many parts, so only the first part is looked up at first.
+            self._look_up_snapshots(tracked, lookup, store.first_parts, store.geometry.matches(first, last))
         elif store.geometry.has_tails:
-            # Only a checkpoint in the first missing segment adds tokens. With this guess, a miss needs no second round.
-            self._look_up_checkpoints(tracked, lookup, store.checkpoints, store.geometry.matches_in_segment(first, last))
+            # Only a snapshot in the first missing segment adds tokens. With this guess, a miss needs no second round.
+            self._look_up_snapshots(tracked, lookup, store.snapshots, store.geometry.matches_in_segment(first, last))
 
     def begin_second_round(self, tracked: TrackedRequest, ends: Sequence[int]) -> None:
-        """Prepares the lookup of all parts of the checkpoints at `ends`, after the first round of `begin_for_load`."""
+        """Prepares the lookup of all parts of the snapshots at `ends`, after the first round of `begin_for_load`."""
         assert tracked.calls.lookup is not None, "the first round has ended"
-        self._look_up_checkpoints(tracked, tracked.calls.lookup, self._store.checkpoints, ends)
+        self._look_up_snapshots(tracked, tracked.calls.lookup, self._store.snapshots, ends)
 
     def begin_for_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
         """Prepares to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
@@ -54,8 +54,8 @@ class Lookups:
 
         prompt_end = store.places.prompt_end(tracked.request)
         if prompt_end <= end and store.places.is_useful(prompt_end):
-            # The engine has cached the whole prompt, so the request saves its checkpoint only if the store lacks it.
-            self._look_up_checkpoints(tracked, lookup, store.checkpoints, [prompt_end], is_use=True)
+            # The engine has cached the whole prompt, so the request saves its snapshot only if the store lacks it.
+            self._look_up_snapshots(tracked, lookup, store.snapshots, [prompt_end], is_use=True)
 
     def poll(self, lookup: RequestLookup, *, is_new: bool) -> StoredPrompt | None:
         """Starts the calls of a lookup, waits briefly as `wait_for` does, and returns the result if there is one."""
@@ -79,20 +79,20 @@ class Lookups:
         segments = _add_chain(LookupRound(self._timeout_ms), store.segments, keys, tracked, is_use=True)
         return RequestLookup(first, last, store.places, segments)
 
-    def _look_up_checkpoints(
+    def _look_up_snapshots(
         self, tracked: TrackedRequest, lookup: RequestLookup, client: AdapterClient, ends: Sequence[int], *, is_use: bool = False
     ) -> None:
-        """Prepares to look up the checkpoints at `ends`, in place of those that `lookup` has.
+        """Prepares to look up the snapshots at `ends`, in place of those that `lookup` has.
 
-        A search is no use of the checkpoints, which would keep those of all earlier turns from being evicted (ADR 52).
+        A search is no use of the snapshots, which would keep those of all earlier turns from being evicted (ADR 52).
         """
-        # A round that has not started takes the checkpoints along.
+        # A round that has not started takes the snapshots along.
         rounds = [each.segments.round for each in (lookup, tracked.calls.cached_lookup) if each]
         lookup_round = next((each for each in rounds if not each.has_started), LookupRound(self._timeout_ms))
-        keys = self._store.transfers.checkpoint_keys(tracked, ends)
-        lookup.checkpoints = _add_chain(lookup_round, client, keys, tracked, is_use=is_use)
-        lookup.checkpoint_ends = ends
-        lookup.has_further_parts = client.parts < self._store.checkpoints.parts
+        keys = self._store.transfers.snapshot_keys(tracked, ends)
+        lookup.snapshots = _add_chain(lookup_round, client, keys, tracked, is_use=is_use)
+        lookup.snapshot_ends = ends
+        lookup.has_further_parts = client.parts < self._store.snapshots.parts
 
 
 def _add_chain(

@@ -7,18 +7,18 @@ from .....engine.device.transfer import PlannedLoad
 from .....engine.identity.identity import EngineIdentity
 from ..calls.claims import Claims
 from ..calls.lookups import Lookups
+from ..gpu_cache import GpuCacheView
 from ..machines.load_actions import (
     Action,
-    Answer,
     CheckObstacles,
     Claim,
     LookupResult,
     Need,
     PollLookup,
+    ReportMatch,
     StartLookup,
     StartSecondRound,
 )
-from ..own_cache import OwnCache
 from ..request_state import TrackedRequest
 from ..store import EngineStore
 from .admission import LoadAdmission
@@ -33,14 +33,14 @@ class LoadPlanner:
         store: EngineStore,
         lookups: Lookups,
         claims: Claims,
-        own_cache: OwnCache,
+        gpu_cache: GpuCacheView,
         admission: LoadAdmission,
         identity: EngineIdentity,
     ) -> None:
         self._store = store
         self._lookups = lookups
         self._claims = claims
-        self._own_cache = own_cache
+        self._own_cache = gpu_cache
         self._admission = admission
         self._identity = identity
         self.shared = SharedLoads(store.places)
@@ -64,7 +64,7 @@ class LoadPlanner:
         if self.shared.has_missed(tracked, need.first):
             machine.fail()
         action = machine.ask(need, time.monotonic())
-        while not isinstance(action, Answer):
+        while not isinstance(action, ReportMatch):
             action = self._carry_out(action, tracked, need)
         return action.tokens
 
@@ -73,8 +73,8 @@ class LoadPlanner:
         machine = tracked.load
         first = machine.summary.cached_tokens
         end = first + tokens
-        has_checkpoint = end > machine.found.end_without_checkpoint()
-        transfers = self._store.transfers.load(tracked, pages, range(first, end), has_checkpoint=has_checkpoint)
+        has_snapshot = end > machine.found.end_without_snapshot()
+        transfers = self._store.transfers.load(tracked, pages, range(first, end), has_snapshot=has_snapshot)
         load = machine.start_load(end, transfers)
 
         urgency = tracked.hints.urgency(tracked.request.priority)
@@ -129,7 +129,7 @@ class LoadPlanner:
                 return machine.record_obstacles(
                     need, time.monotonic(), has_other_load=other_load is not None, has_pages=has_pages
                 )
-            case Answer():
+            case ReportMatch():
                 return action
 
     def _poll_lookup(self, tracked: TrackedRequest, need: Need, *, is_new: bool) -> Action:

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from .....engine.device.transfer import SHARED_LENGTH_FACTOR
 from .....engine.hints import Urgency
-from ....internals.requests import is_loading, keep_checkpoint
-from ..machines.checkpoints import CheckpointPlaces
+from ....internals.requests import is_loading, keep_snapshot
+from ..machines.snapshots import SnapshotPositions
 from ..request_state import TrackedRequest
 
 MOST_URGENT_FIRST: tuple[Urgency, ...] = ("urgent", "normal", "background")
@@ -27,7 +27,7 @@ class SharedLoad(NamedTuple):
 class SharedLoads:
     """The loads in flight. A load has a deadline, so a wait for one has too."""
 
-    def __init__(self, places: CheckpointPlaces) -> None:
+    def __init__(self, places: SnapshotPositions) -> None:
         self._places = places
         self._geometry = places.geometry
         # The loads by the hash of their first block, and then by their request.
@@ -79,8 +79,8 @@ class SharedLoads:
         vLLM caches loaded pages by itself, but keeps the windows and states at the end of the load only if it is asked to.
         """
         self._awaited[tracked.name] = load
-        if self._places.groups.needs_checkpoints:
-            keep_checkpoint(load.owner.request, load.end)
+        if self._places.groups.needs_snapshots:
+            keep_snapshot(load.owner.request, load.end)
 
     def end_wait(self, tracked: TrackedRequest) -> None:
         """Forgets for which load a request has waited."""
@@ -88,7 +88,7 @@ class SharedLoads:
 
     def _can_keep(self, owner: TrackedRequest, end: int) -> bool:
         """Returns whether vLLM's own cache can keep all that a request has loaded up to `end`."""
-        if not self._places.groups.needs_checkpoints:
+        if not self._places.groups.needs_snapshots:
             return True
         # Within a block, vLLM keeps windows and states only if that is the end of the prompt.
         return end % self._geometry.block_tokens == 0 or end == self._places.prompt_end(owner.request)
@@ -113,7 +113,7 @@ class SharedLoads:
         """Returns whether another request's `load` has enough blocks in common with `tracked`, which would load up to
         `end`.
         """
-        if self._places.groups.needs_checkpoints:
+        if self._places.groups.needs_snapshots:
             # The load has windows and states only for its own end.
             return self._can_keep(load.owner, load.end) and load.end <= end and self._have_same_prefix(load, tracked, load.end)
         # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.

@@ -43,8 +43,8 @@ class WaitingPrompt:
     """The time of its next refresh."""
     is_next: bool = False
     """Whether it has been among the next requests, whose refreshes also prefetch."""
-    checkpoint_end: int = 0
-    """The position of the last checkpoint that is known to be stored; 0 without one."""
+    snapshot_end: int = 0
+    """The position of the last snapshot that is known to be stored; 0 without one."""
     refresh: Iterator[None] | None = None
     """The remaining steps of the running refresh."""
 
@@ -96,25 +96,25 @@ class WaitingPrompts:
                     prompt.refresh = None
 
     def _refresh(self, store: EngineStore, prompt: WaitingPrompt) -> Iterator[None]:
-        """Marks the segments and the last checkpoint of a prompt as used. Yields while a call is running."""
+        """Marks the segments and the last snapshot of a prompt as used. Yields while a call is running."""
         tracked = self._track(prompt.request)
         last = store.geometry.last_match(prompt.request, prompt.request.num_tokens - store.shape.computed_tokens_min)
         keys = store.transfers.segment_keys(tracked, 0, ceil(last / store.geometry.segment_tokens))
         statuses = yield from self._keep(store.segments, keys, prompt)
 
-        # Each refresh searches for a later checkpoint, because that of the previous turn may be stored only by now.
+        # Each refresh searches for a later snapshot, because that of the previous turn may be stored only by now.
         stored_end = StoredPrompt(0, last, store.places, statuses).stored_end()
-        if store.shape.groups.needs_checkpoints:
-            ends = store.geometry.matches(prompt.checkpoint_end, min(last, stored_end + store.geometry.segment_tokens))
+        if store.shape.groups.needs_snapshots:
+            ends = store.geometry.matches(prompt.snapshot_end, min(last, stored_end + store.geometry.segment_tokens))
         else:
             ends = store.geometry.matches_in_segment(stored_end, last)
-        # The search is no use of the checkpoints, which would keep those of all earlier turns.
-        search = LookupChain(store.first_parts, store.transfers.checkpoint_keys(tracked, ends), is_use=False)
+        # The search is no use of the snapshots, which would keep those of all earlier turns.
+        search = LookupChain(store.first_parts, store.transfers.snapshot_keys(tracked, ends), is_use=False)
         statuses = yield from self._look_up(search)
         stored_ends = [end for end, status in zip(ends, statuses, strict=True) if status in TIERS_FASTEST_FIRST]
-        prompt.checkpoint_end = max(stored_ends, default=prompt.checkpoint_end)
-        if prompt.checkpoint_end:
-            yield from self._keep(store.checkpoints, store.transfers.checkpoint_keys(tracked, [prompt.checkpoint_end]), prompt)
+        prompt.snapshot_end = max(stored_ends, default=prompt.snapshot_end)
+        if prompt.snapshot_end:
+            yield from self._keep(store.snapshots, store.transfers.snapshot_keys(tracked, [prompt.snapshot_end]), prompt)
 
     def _keep(self, client: AdapterClient, keys: list[bytes], prompt: WaitingPrompt) -> Generator[None, None, list[str]]:
         """Marks blocks as used, and prefetches those on drives if their request is one of the next. Returns their statuses."""

@@ -23,7 +23,7 @@ class StartLookup:
 
 @dataclass(frozen=True)
 class StartSecondRound:
-    """Look up all parts of the checkpoints at `ends`, and call `record_lookup`."""
+    """Look up all parts of the snapshots at `ends`, and call `record_lookup`."""
 
     ends: Sequence[int]
 
@@ -51,15 +51,15 @@ class CheckObstacles:
 
 
 @dataclass(frozen=True)
-class Answer:
+class ReportMatch:
     """Tell vLLM to load this many tokens, or with `None` to ask again in a later step."""
 
     tokens: int | None
 
 
-Action = StartLookup | StartSecondRound | PollLookup | Claim | CheckObstacles | Answer
-WAIT = Answer(None)
-COMPUTE = Answer(0)
+Action = StartLookup | StartSecondRound | PollLookup | Claim | CheckObstacles | ReportMatch
+WAIT = ReportMatch(None)
+COMPUTE = ReportMatch(0)
 
 
 class LookupResult(NamedTuple):
@@ -73,7 +73,7 @@ class ClaimResult(NamedTuple):
     """What other engines have stored by the time at which a request may start."""
 
     stored_end: int
-    checkpoint_end: int
-    """The position of the claimed checkpoint if it is stored, and otherwise 0."""
+    snapshot_end: int
+    """The position of the claimed snapshot if it is stored, and otherwise 0."""
     load_by: float
     """A claim sees only the first part of a block. The others may never arrive, so lookups are repeated only until this time."""

@@ -1,10 +1,10 @@
 """The state machine that decides what one request loads. Pure. Positions count tokens.
 
-    NotStarted -> LookingUp -> LookingUpCheckpoints -> WaitingForClaim -> Decided -> Loading -> Loaded
+    NotStarted -> LookingUp -> LookingUpSnapshots -> WaitingForClaim -> Decided -> Loading -> Loaded
 
 From `Decided`, a request may also go to `WaitingForOtherLoad` or `WaitingForPages` and back, or to `Computing`.
 A state is skipped if there is nothing to wait for. `ask` and the methods that receive the result of an action return the next
-`Action`, which the caller carries out until it gets an `Answer`.
+`Action`, which the caller carries out until it gets an `ReportMatch`.
 """
 
 from dataclasses import dataclass
@@ -13,18 +13,17 @@ from typing import TYPE_CHECKING
 from .....engine.device.transfer import SegmentTransfer
 from .....engine.jobs.tiers import slowest_tier
 from .....engine.reports.causes import CauseEnds
-from .checkpoints import is_branch
 from .load_actions import (
     COMPUTE,
     WAIT,
     Action,
-    Answer,
     CheckObstacles,
     Claim,
     ClaimResult,
     LookupResult,
     Need,
     PollLookup,
+    ReportMatch,
     StartLookup,
     StartSecondRound,
 )
@@ -38,12 +37,13 @@ from .load_states import (
     Loading,
     LoadState,
     LookingUp,
-    LookingUpCheckpoints,
+    LookingUpSnapshots,
     NotStarted,
     WaitingForClaim,
     WaitingForOtherLoad,
     WaitingForPages,
 )
+from .snapshots import is_branch
 from .steps import EngineSteps
 from .stored_prompt import StoredPrompt
 
@@ -72,7 +72,7 @@ class LoadSummary:
     causes: CauseEnds = ()
     """Why the request computes tokens that may be stored."""
     branch: int = 0
-    """The position at which the prompt leaves the stored segments, if it is to save a checkpoint there; otherwise 0."""
+    """The position at which the prompt leaves the stored segments, if it is to save a snapshot there; otherwise 0."""
 
 
 class LoadMachine:
@@ -114,7 +114,7 @@ class LoadMachine:
         match self.state:
             case Failed():
                 return COMPUTE
-            case LookingUp(first) | LookingUpCheckpoints(LookingUp(first)) if first <= need.first:
+            case LookingUp(first) | LookingUpSnapshots(LookingUp(first)) if first <= need.first:
                 return PollLookup()
             case WaitingForClaim(found, own_end) if found.first <= need.first:
                 return self._claim(need, found, own_end, now)
@@ -126,7 +126,7 @@ class LoadMachine:
     def record_lookup(self, need: Need, result: LookupResult | None, now: float) -> Action:
         """Receives the result of the current round of the lookup; `None` if it is still running."""
         state = self.state
-        assert isinstance(state, LookingUp | LookingUpCheckpoints), "only these states have a lookup"
+        assert isinstance(state, LookingUp | LookingUpSnapshots), "only these states have a lookup"
         first_round = state if isinstance(state, LookingUp) else state.first_round
         waited_seconds = now - first_round.began
 
@@ -135,13 +135,13 @@ class LoadMachine:
             lost_seconds = waited_seconds + self._rules.steps.shortest_seconds
             if not self._rules.cost.is_lookup_late(lost_seconds, need.first, need.last, now):
                 return WAIT
-            if isinstance(state, LookingUp) or state.found.places.groups.needs_checkpoints:
+            if isinstance(state, LookingUp) or state.found.places.groups.needs_snapshots:
                 self.summary.causes = [("late_or_failed", need.last)]
                 return COMPUTE
-            # The segments are known, and can be loaded without a checkpoint.
-            result = LookupResult(state.found.without_checkpoints(), state.own_end)
+            # The segments are known, and can be loaded without a snapshot.
+            result = LookupResult(state.found.without_snapshots(), state.own_end)
         elif isinstance(state, LookingUp) and (ends := result.found.unchecked_ends()):
-            self.state = LookingUpCheckpoints(state, result.found, result.own_end)
+            self.state = LookingUpSnapshots(state, result.found, result.own_end)
             return StartSecondRound(ends)
 
         # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
@@ -155,10 +155,10 @@ class LoadMachine:
         assert isinstance(state, WaitingForClaim), "only this state has a claim"
         if result is None:
             return WAIT
-        # New segments matter without the claimed checkpoint too, because they may come with earlier checkpoints.
+        # New segments matter without the claimed snapshot too, because they may come with earlier snapshots.
         has_new_segments = state.found.stored_end() < result.stored_end
-        has_new_checkpoint = _loadable_end(state.found, state.own_end) < result.checkpoint_end
-        if (has_new_segments or has_new_checkpoint) and now < result.load_by:
+        has_new_snapshot = _loadable_end(state.found, state.own_end) < result.snapshot_end
+        if (has_new_segments or has_new_snapshot) and now < result.load_by:
             self.state = NotStarted()
             return WAIT
         return self._choose(need, state.found, state.own_end, now)
@@ -171,7 +171,7 @@ class LoadMachine:
             self.state = WaitingForOtherLoad(choice)
             return WAIT
         if has_pages:
-            return Answer(min(choice.end, need.last) - need.first)
+            return ReportMatch(min(choice.end, need.last) - need.first)
 
         self.state = WaitingForPages(choice)
         if self._first_deferred_at is None:
@@ -245,8 +245,8 @@ class LoadMachine:
     def _claim(self, need: Need, found: StoredPrompt, own_end: int, now: float) -> Action:
         """Continues after the lookup has ended."""
         loadable_end = _loadable_end(found, own_end)
-        # If the stored segments reach well beyond the last checkpoint, the request saves a checkpoint at their end.
-        if found.places.groups.needs_checkpoints and is_branch(loadable_end, found.stored_end()):
+        # If the stored segments reach well beyond the last snapshot, the request saves a snapshot at their end.
+        if found.places.groups.needs_snapshots and is_branch(loadable_end, found.stored_end()):
             self.summary.branch = found.stored_end() - found.places.dropped_tokens
         if not need.may_claim:
             return self._choose(need, found, own_end, now)

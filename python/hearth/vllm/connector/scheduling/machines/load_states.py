@@ -33,8 +33,8 @@ class LookingUp:
 
 
 @dataclass(frozen=True)
-class LookingUpCheckpoints:
-    """It waits for the second round, which covers all parts of the checkpoints at which its load could end."""
+class LookingUpSnapshots:
+    """It waits for the second round, which covers all parts of the snapshots at which its load could end."""
 
     first_round: LookingUp
     found: StoredPrompt
@@ -108,7 +108,7 @@ class Failed:
 LoadState = (
     NotStarted
     | LookingUp
-    | LookingUpCheckpoints
+    | LookingUpSnapshots
     | WaitingForClaim
     | WaitingForOtherLoad
     | WaitingForPages

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from .....client import KEYS_MAX
-from .checkpoints import CheckpointQueue
 from .save_queue import SaveQueue
+from .snapshots import SnapshotQueue
 
 
 @dataclass(frozen=True)
@@ -23,16 +23,16 @@ class Waiting:
 
 @dataclass(frozen=True)
 class Saving:
-    """It runs, and saves each segment and checkpoint in the step that computes it."""
+    """It runs, and saves each segment and snapshot in the step that computes it."""
 
     segments: SaveQueue
-    checkpoints: CheckpointQueue
+    snapshots: SnapshotQueue
     segment_tokens: int
 
 
 @dataclass(frozen=True)
 class Preempted:
-    """It waits again. It will not repeat the saves of its segments, but will choose its checkpoints from its new start."""
+    """It waits again. It will not repeat the saves of its segments, but will choose its snapshots from its new start."""
 
     segments: SaveQueue
 
@@ -50,7 +50,7 @@ class DueSaves(NamedTuple):
 
     segment_runs: list[tuple[int, int]]
     """The start and the end of each run, as positions of segments in the prompt."""
-    checkpoint_ends: list[int]
+    snapshot_ends: list[int]
     """In descending order."""
 
 
@@ -59,8 +59,8 @@ class SaveMachine:
 
     def __init__(self) -> None:
         self.state: SaveState = Waiting()
-        self.last_checkpoint = 0
-        """The position of the last checkpoint that the request has saved; 0 if there is none."""
+        self.last_snapshot = 0
+        """The position of the last snapshot that the request has saved; 0 if there is none."""
         self.cached_branch: int | None = None
         """For a model with states: the position at which the prompt leaves vLLM's own cache, or 0."""
 
@@ -88,11 +88,11 @@ class SaveMachine:
         if isinstance(self.state, Saving):
             self.state = Preempted(self.state.segments)
 
-    def start(self, first: int, checkpoints: CheckpointQueue, segment_tokens: int) -> None:
-        """Records that the request computes its tokens from `first` on, and will save `checkpoints`."""
+    def start(self, first: int, snapshots: SnapshotQueue, segment_tokens: int) -> None:
+        """Records that the request computes its tokens from `first` on, and will save `snapshots`."""
         assert isinstance(self.state, Waiting | Preempted), "a stale request saves nothing, and a running one has started"
         segments = self.state.segments if isinstance(self.state, Preempted) else SaveQueue(end=first // segment_tokens)
-        self.state = Saving(segments, checkpoints, segment_tokens)
+        self.state = Saving(segments, snapshots, segment_tokens)
 
     def take_due(self, end: int, retried_segments_max: int) -> DueSaves:
         """Takes the saves of a step after which `end` tokens are computed and have keys.
@@ -103,18 +103,18 @@ class SaveMachine:
         # Both limits keep each run within one call of the client.
         computed_segments = min(end // state.segment_tokens, state.segments.end + KEYS_MAX)
         runs = state.segments.take(computed_segments, min(retried_segments_max, KEYS_MAX))
-        return DueSaves(runs, state.checkpoints.take(end))
+        return DueSaves(runs, state.snapshots.take(end))
 
     @property
-    def next_checkpoint(self) -> float:
-        """The position of the next checkpoint; infinite if there is none."""
-        return self._saving.checkpoints.next_position
+    def next_snapshot(self) -> float:
+        """The position of the next snapshot; infinite if there is none."""
+        return self._saving.snapshots.next_position
 
     @property
     def next_due(self) -> float:
-        """The position at which the request completes its next segment or reaches its next checkpoint."""
+        """The position at which the request completes its next segment or reaches its next snapshot."""
         state = self._saving
-        return min((state.segments.end + 1) * state.segment_tokens, self.next_checkpoint)
+        return min((state.segments.end + 1) * state.segment_tokens, self.next_snapshot)
 
     def put_back(self, first_segment: int, end_segment: int) -> bool:
         """Queues segments that a worker has skipped or the store has lost. Returns whether the request will save them."""

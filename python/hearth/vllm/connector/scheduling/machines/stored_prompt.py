@@ -7,10 +7,10 @@ from typing import NamedTuple, Self
 
 from .....engine.jobs.tiers import TIERS_FASTEST_FIRST
 from ...geometry import round_down
-from .checkpoints import CheckpointPlaces
+from .snapshots import SnapshotPositions
 
-CHECKPOINTS_MAX = 8
-"""Number of a prompt's last checkpoints of which all parts are looked up."""
+SNAPSHOTS_MAX = 8
+"""Number of a prompt's last snapshots of which all parts are looked up."""
 
 
 class TokenRun(NamedTuple):
@@ -27,14 +27,14 @@ class StoredPrompt:
 
     first: int
     last: int
-    places: CheckpointPlaces
+    places: SnapshotPositions
     segment_statuses: Sequence[str]
     """One for each segment, starting with the one that has token `first`."""
-    checkpoint_ends: Sequence[int] = ()
-    """The positions of the checkpoints that were looked up, in ascending order."""
-    checkpoint_statuses: Sequence[str] = ()
+    snapshot_ends: Sequence[int] = ()
+    """The positions of the snapshots that were looked up, in ascending order."""
+    snapshot_statuses: Sequence[str] = ()
     has_further_parts: bool = False
-    """Whether the lookup has covered only the first of several parts of each checkpoint."""
+    """Whether the lookup has covered only the first of several parts of each snapshot."""
 
     def runs(self) -> list[TokenRun]:
         """Returns the results for the segments, combined into runs of consecutive tokens with the same status."""
@@ -56,47 +56,47 @@ class StoredPrompt:
 
     def has_failed(self) -> bool:
         """Returns whether the store may have more of the prompt than the lookup has found, because a call has failed."""
-        statuses = set(self.segment_statuses) | set(self.checkpoint_statuses)
+        statuses = set(self.segment_statuses) | set(self.snapshot_statuses)
         return not statuses.issubset([*TIERS_FASTEST_FIRST, "not_stored"])
 
     def ends(self) -> list[int]:
         """Returns the positions at which a load could end, in ascending order."""
-        segments_end = self.end_without_checkpoint()
+        segments_end = self.end_without_snapshot()
         ends = []
         if segments_end > self.first:
             ends = [*range(self._segments_start() + self._segment_tokens, segments_end, self._segment_tokens), segments_end]
 
         if self.places.geometry.has_tails:
-            # A checkpoint has the blocks of its own segment, so it may lie within the first missing segment. One at the end
+            # A snapshot has the blocks of its own segment, so it may lie within the first missing segment. One at the end
             # of that segment is not used, so that the request computes and stores the segment.
             usable_end = self.stored_end() + self._segment_tokens - 1
         else:
             usable_end = self.stored_end() - self.places.dropped_tokens
-        results = zip(self.checkpoint_ends, self.checkpoint_statuses, strict=True)
+        results = zip(self.snapshot_ends, self.snapshot_statuses, strict=True)
         return ends + [end for end, status in results if status in TIERS_FASTEST_FIRST and segments_end < end <= usable_end]
 
     def unchecked_ends(self) -> Sequence[int]:
-        """Returns the positions at which a second round has to look up all parts of a checkpoint, after the first round."""
-        if self.places.groups.needs_checkpoints:
-            return self.ends()[-CHECKPOINTS_MAX:] if self.has_further_parts else ()
+        """Returns the positions at which a second round has to look up all parts of a snapshot, after the first round."""
+        if self.places.groups.needs_snapshots:
+            return self.ends()[-SNAPSHOTS_MAX:] if self.has_further_parts else ()
         if self.stored_end() > self.first:
             return self.places.geometry.matches_in_segment(self.stored_end(), self.last)
         return ()
 
-    def without_checkpoints(self) -> Self:
+    def without_snapshots(self) -> Self:
         """Returns the result for the segments alone."""
-        return replace(self, checkpoint_ends=(), checkpoint_statuses=())
+        return replace(self, snapshot_ends=(), snapshot_statuses=())
 
-    def end_without_checkpoint(self) -> int:
+    def end_without_snapshot(self) -> int:
         """Returns how far the request can load from segments alone."""
-        if self.places.groups.needs_checkpoints:
+        if self.places.groups.needs_snapshots:
             return self.first
         return min(self.stored_end() - self.places.dropped_tokens, self.last)
 
     def tiers(self, end: int) -> list[TokenRun]:
         """Returns from which tiers a load up to `end` would come, as runs of tokens.
 
-        Tokens after the stored segments come from a checkpoint, and are assumed to be in host memory.
+        Tokens after the stored segments come from a snapshot, and are assumed to be in host memory.
         """
         runs = []
         covered_end = self.first
@@ -121,9 +121,9 @@ class StoredPrompt:
             start = run.end
         return missing
 
-    def missing_checkpoints(self) -> list[int]:
-        """Returns those of `checkpoint_ends` at which the store is known to lack a checkpoint."""
-        results = zip(self.checkpoint_ends, self.checkpoint_statuses, strict=True)
+    def missing_snapshots(self) -> list[int]:
+        """Returns those of `snapshot_ends` at which the store is known to lack a snapshot."""
+        results = zip(self.snapshot_ends, self.snapshot_statuses, strict=True)
         return [end for end, status in results if status == "not_stored"]
 
     @property

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from .....engine.device.transfer import SegmentTransfer
 from .....engine.identity.identity import EngineIdentity
-from ....internals.requests import keep_checkpoint, omits_last_state
+from ....internals.requests import keep_snapshot, omits_last_state
 from ....requests.media import shared_tokens
 from ...geometry import round_down
 from ..calls.claims import Claims
 from ..calls.lookups import Lookups
-from ..machines.checkpoints import CheckpointQueue
+from ..gpu_cache import GpuCacheView
 from ..machines.save_machine import Saving, Waiting
-from ..own_cache import OwnCache
+from ..machines.snapshots import SnapshotQueue
 from ..request_state import TrackedRequest
 from ..store import EngineStore
 from .staging import StagingBudget
@@ -40,34 +40,34 @@ class SavePlanner:
         store: EngineStore,
         lookups: Lookups,
         claims: Claims,
-        own_cache: OwnCache,
+        gpu_cache: GpuCacheView,
         staging: StagingBudget,
         identity: EngineIdentity,
     ) -> None:
-        self.transfers = SaveTransfers(store, own_cache, identity, staging.count_skipped)
+        self.transfers = SaveTransfers(store, gpu_cache, identity, staging.count_skipped)
         self._store = store
         self._shape = store.shape
         self._geometry = store.geometry
         self._lookups = lookups
         self._claims = claims
-        self._own_cache = own_cache
+        self._own_cache = gpu_cache
         self._staging = staging
 
     def request_first_state(self, tracked: TrackedRequest, start: int) -> None:
         """Asks vLLM for the first state that a request saves after `start`."""
-        _request_state(tracked, self._choose_checkpoints(tracked, start).next_position)
+        _request_state(tracked, self._choose_snapshots(tracked, start).next_position)
 
     def plan_step(self, tracked: TrackedRequest, first: int, end: int) -> StepSaves:
         """Returns the saves of a step that computes a request's tokens from `first` to `end`, and renews its claim.
 
-        These are the segments that the step completes, some that the workers had to skip, and checkpoints without states.
+        These are the segments that the step completes, some that the workers had to skip, and snapshots without states.
         """
         machine = tracked.save
         is_awaited = self._claims.move(tracked, end)
         is_first_step = isinstance(machine.state, Waiting)
         if not isinstance(machine.state, Saving):
             self._start(tracked, first)
-        lost_checkpoints = self._queue_lost_blocks(tracked, is_first_step=is_first_step)
+        lost_snapshots = self._queue_lost_blocks(tracked, is_first_step=is_first_step)
 
         end = min(end, self._geometry.hashed_tokens(tracked.request))
         due = machine.take_due(end, self._staging.retried_segments_max)
@@ -77,12 +77,12 @@ class SavePlanner:
         if is_awaited:
             transfers = [replace(transfer, is_awaited=True) for transfer in transfers]
 
-        # A preempted request may not have all pages of these checkpoints any more.
-        transfers += self.transfers.of_checkpoints(tracked, [position for position in lost_checkpoints if position <= end])
+        # A preempted request may not have all pages of these snapshots any more.
+        transfers += self.transfers.of_snapshots(tracked, [position for position in lost_snapshots if position <= end])
         if self._shape.groups.states:
-            _request_state(tracked, machine.next_checkpoint)
+            _request_state(tracked, machine.next_snapshot)
         else:
-            transfers += self.transfers.of_checkpoints(tracked, due.checkpoint_ends)
+            transfers += self.transfers.of_snapshots(tracked, due.snapshot_ends)
 
         # The next step may have to retry skipped segments, poll the lookup, or move the claim.
         if machine.skipped or tracked.calls.cached_lookup or is_awaited:
@@ -92,7 +92,7 @@ class SavePlanner:
     def plan_states(
         self, tracked: TrackedRequest, offered: Iterable[tuple[int, int, int]], output: "SchedulerOutput"
     ) -> list[SegmentTransfer]:
-        """Returns the saves of a request's checkpoints in the step `output`, for a model with recurrent layers.
+        """Returns the saves of a request's snapshots in the step `output`, for a model with recurrent layers.
 
         vLLM overwrites a state as the request advances, so the connector can save only those that vLLM has `offered`, each with
         its group, its page and its position.
@@ -103,9 +103,9 @@ class SavePlanner:
             if self._may_save_state(tracked, end, output) and self._own_cache.has_state(tracked.request, end, group, page):
                 states_by_end.setdefault(end, {})[group] = page
         transfers = []
-        # The latest checkpoint comes first, because saves are skipped once the staging memory is full.
+        # The latest snapshot comes first, because saves are skipped once the staging memory is full.
         for end in sorted(states_by_end, reverse=True):
-            transfers += self.transfers.of_checkpoint(tracked, states_by_end[end], end)
+            transfers += self.transfers.of_snapshot(tracked, states_by_end[end], end)
         return transfers
 
     def plan_end(self, tracked: TrackedRequest) -> list[SegmentTransfer]:
@@ -121,18 +121,18 @@ class SavePlanner:
         computed_tokens = min(request.num_computed_tokens, request.num_tokens - 1)
         end = round_down(self._geometry.last_match(request, computed_tokens), self._geometry.block_tokens)
         due = tracked.save.take_due(end, retried_segments_max=0)
-        return self.transfers.of_segments(tracked, due.segment_runs) + self.transfers.of_checkpoints(tracked, due.checkpoint_ends)
+        return self.transfers.of_segments(tracked, due.segment_runs) + self.transfers.of_snapshots(tracked, due.snapshot_ends)
 
     def _start(self, tracked: TrackedRequest, first: int) -> None:
         """Starts the saves of a request that computes its tokens from `first` on."""
         if tracked.save.state == Waiting(is_early=True):
             self._lookups.begin_for_cached_blocks(tracked, first)
-        chooses_checkpoints = self._shape.requests_states or not self._shape.groups.states
-        checkpoints = self._choose_checkpoints(tracked, first) if chooses_checkpoints else CheckpointQueue(first, ())
-        tracked.save.start(first, checkpoints, self._geometry.segment_tokens)
+        chooses_snapshots = self._shape.requests_states or not self._shape.groups.states
+        snapshots = self._choose_snapshots(tracked, first) if chooses_snapshots else SnapshotQueue(first, ())
+        tracked.save.start(first, snapshots, self._geometry.segment_tokens)
 
-    def _choose_checkpoints(self, tracked: TrackedRequest, start: int) -> CheckpointQueue:
-        """Returns the positions at which a request that computes the tokens from `start` on saves checkpoints."""
+    def _choose_snapshots(self, tracked: TrackedRequest, start: int) -> SnapshotQueue:
+        """Returns the positions at which a request that computes the tokens from `start` on saves snapshots."""
         branches = [tracked.load.summary.branch, tracked.save.cached_branch or 0]
         if self._shape.groups.states and omits_last_state(tracked.request, self._shape.hash_tokens):
             branches.append(self._store.places.prompt_end(tracked.request))
@@ -141,7 +141,7 @@ class SavePlanner:
     def _queue_lost_blocks(self, tracked: TrackedRequest, *, is_first_step: bool) -> list[int]:
         """Polls the lookup of the blocks that a request has found in vLLM's own cache.
 
-        Once it has ended, this queues the segments that Hearth lacks, and returns the positions of the checkpoints that it lacks.
+        Once it has ended, this queues the segments that Hearth lacks, and returns the positions of the snapshots that it lacks.
         """
         lookup = tracked.calls.cached_lookup
         # On an engine that only computes prompts for others, a request may have no later step in which to save. So this waits.
@@ -153,7 +153,7 @@ class SavePlanner:
         if missing_runs and self.transfers.begin_lost_segments(tracked, missing_runs[0].start):
             for run in missing_runs:
                 tracked.save.put_back(run.start, run.stop)
-        return found.missing_checkpoints()
+        return found.missing_snapshots()
 
     def _may_save_state(self, tracked: TrackedRequest, end: int, output: "SchedulerOutput") -> bool:
         """Returns whether the state that vLLM offers after `end` tokens is new, and is right after the step `output`."""
@@ -173,4 +173,4 @@ class SavePlanner:
 def _request_state(tracked: TrackedRequest, position: float) -> None:
     """Makes vLLM keep a request's state at a position, and offer it to `plan_states`. An infinite position requests none."""
     if position < inf:
-        keep_checkpoint(tracked.request, int(position))
+        keep_snapshot(tracked.request, int(position))

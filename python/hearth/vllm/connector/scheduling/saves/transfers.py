@@ -8,14 +8,14 @@ from itertools import groupby
 
 from .....engine.device.transfer import SegmentTransfer
 from .....engine.identity.identity import EngineIdentity
-from ..own_cache import OwnCache
+from ..gpu_cache import GpuCacheView
 from ..request_state import TrackedRequest
 from ..store import EngineStore
 
 log = logging.getLogger("hearth")
 
 RECENT_SAVE_SECONDS = 1
-"""Time for which other requests do not repeat a save that one request has started. It applies to checkpoints, and to blocks
+"""Time for which other requests do not repeat a save that one request has started. It applies to snapshots, and to blocks
 from the engine's own cache."""
 RECENT_SAVES_MAX = 1_024
 """Limit of the saves that are remembered for `RECENT_SAVE_SECONDS`."""
@@ -47,12 +47,12 @@ class SaveTransfers:
     """The transfers of one engine's saves."""
 
     def __init__(
-        self, store: EngineStore, own_cache: OwnCache, identity: EngineIdentity, count_skipped: Callable[[int], None]
+        self, store: EngineStore, gpu_cache: GpuCacheView, identity: EngineIdentity, count_skipped: Callable[[int], None]
     ) -> None:
         """`count_skipped` gets the number of segments that will never be saved."""
         self.recent = RecentSaves()
         self._store = store
-        self._own_cache = own_cache
+        self._own_cache = gpu_cache
         self._identity = identity
         self._count_skipped = count_skipped
         self._has_reported_released_pages = False
@@ -75,43 +75,43 @@ class SaveTransfers:
         # Requests with a common prefix all find the same segments missing, until the first save has arrived.
         return segment.has_all_pages() and self.recent.begin(segment.keys[0])
 
-    def of_checkpoints(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's checkpoints after each number of tokens in `ends`, which descends.
+    def of_snapshots(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
+        """Returns the transfers that save a request's snapshots after each number of tokens in `ends`, which descends.
 
-        States come from vLLM's own cache. A checkpoint that another request has just begun to save is left out.
+        States come from vLLM's own cache. A snapshot that another request has just begun to save is left out.
         """
         if ends and self._store.shape.groups.states and self._own_cache.may_be_stale(tracked.request):
             return []
         transfers = []
         for end in ends:
-            checkpoint = self.of_checkpoint(tracked, self._own_cache.states_at(tracked.request, end), end)
-            if checkpoint and self.recent.begin(checkpoint[0].keys[0]):
-                transfers += checkpoint
+            snapshot = self.of_snapshot(tracked, self._own_cache.states_at(tracked.request, end), end)
+            if snapshot and self.recent.begin(snapshot[0].keys[0]):
+                transfers += snapshot
         return transfers
 
-    def of_checkpoint(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's checkpoint after `end` tokens; none if vLLM has released one of its pages.
+    def of_snapshot(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
+        """Returns the transfers that save a request's snapshot after `end` tokens; none if vLLM has released one of its pages.
 
         `states` has the page with the state at that position, for each group of recurrent layers.
         """
         pages = self._own_cache.pages_of(tracked.request)
-        checkpoint = self._store.transfers.saved_checkpoint(tracked, pages, states, end)
+        snapshot = self._store.transfers.saved_snapshot(tracked, pages, states, end)
         has_whole_pages = end % self._store.geometry.block_tokens == 0
-        if self._store.shape.groups.windows and has_whole_pages and not all(transfer.has_all_pages() for transfer in checkpoint):
+        if self._store.shape.groups.windows and has_whole_pages and not all(transfer.has_all_pages() for transfer in snapshot):
             # If the hash was late, a short window has moved on. vLLM's cache may still have its pages.
             if self._own_cache.may_be_stale(tracked.request):
                 return []
-            checkpoint = self._store.transfers.saved_checkpoint(
+            snapshot = self._store.transfers.saved_snapshot(
                 tracked, self._own_cache.cached_pages_of(tracked.request), states, end
             )
-        if not all(transfer.has_all_pages() for transfer in checkpoint):
+        if not all(transfer.has_all_pages() for transfer in snapshot):
             self._report_released_pages()
             return []
-        # The key is remembered so that the checkpoint can be demoted after a change of the weights.
-        self._identity.used_blocks.add(checkpoint[0].keys)
-        tracked.save.last_checkpoint = max(tracked.save.last_checkpoint, end)
+        # The key is remembered so that the snapshot can be demoted after a change of the weights.
+        self._identity.used_blocks.add(snapshot[0].keys)
+        tracked.save.last_snapshot = max(tracked.save.last_snapshot, end)
         kind = self._store.places.kind_of(tracked.first_token, end, tracked.hints)
-        return [replace(transfer, kind=kind) for transfer in checkpoint]
+        return [replace(transfer, kind=kind) for transfer in snapshot]
 
     def _without_released_pages(self, run: SegmentTransfer) -> list[SegmentTransfer]:
         """Splits a transfer into the runs of segments whose pages the request still has. The other segments count as skipped.

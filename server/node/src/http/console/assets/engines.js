@@ -18,7 +18,7 @@ const SHARE_SPAN_MS = 29_000;
 /** The causes of computed tokens: the field that counts each, its title, and what it means. */
 const CAUSES = [
   { field: "not_stored", title: "Not stored", meaning: "New text, or evicted blocks." },
-  { field: "unusable", title: "Stored but unusable", meaning: "A checkpoint of the windows or states is missing." },
+  { field: "unusable", title: "Stored but unusable", meaning: "A snapshot of the windows or states is missing." },
   { field: "cheaper_to_compute", title: "Cheaper to compute", meaning: "A load would have taken longer." },
   { field: "late_or_failed", title: "Late or failed", meaning: "A lookup or a load did not succeed in time." },
   { field: "not_allowed", title: "Not allowed to load", meaning: "Stored blocks could have changed the answer." },

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use hearth_cluster::assignment::{NodeList, NodeReplica, ReplicaShortage};
 use hearth_proto::{AckLevel, BlockId, CopyPurpose, Fingerprint, NodeId};
-use hearth_store::RankedBlock;
+use hearth_store::AgedBlock;
 
 use super::Repairs;
 use super::backlog::{RepairCause, RepairTask};
@@ -139,7 +139,7 @@ impl<H: Host> Repairs<H> {
     fn begin_attempt(
         &self,
         plan: &ReplicationPlan,
-        block: &RankedBlock,
+        block: &AgedBlock,
         shortage: &ReplicaShortage,
     ) -> RepairAttempt {
         // Replicas on draining nodes are not settled. If the block has no other replica, its copy is part of a drain.
@@ -172,7 +172,7 @@ impl<H: Host> Repairs<H> {
 
     /// Whether the latest reports show that all other nodes are full of more valuable blocks, and would refuse this one.
     /// The caller then saves the transfers. A pinned block is never refused.
-    fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &RankedBlock) -> bool {
+    fn is_outranked_everywhere(&self, plan: &ReplicationPlan, block: &AgedBlock) -> bool {
         if block.is_pinned {
             return false;
         }
@@ -187,7 +187,7 @@ impl<H: Host> Repairs<H> {
     }
 
     /// Sends a block to one node after another, until it has its replicas or the spare targets are used up.
-    async fn send_replicas(&self, plan: &ReplicationPlan, block: &RankedBlock, attempt: &mut RepairAttempt) {
+    async fn send_replicas(&self, plan: &ReplicationPlan, block: &AgedBlock, attempt: &mut RepairAttempt) {
         let missing_count = attempt.wanted_count - attempt.settled.len();
         for _ in 0..missing_count + SPARE_TARGETS {
             if self.needs_no_more_replicas(block, attempt) {
@@ -199,12 +199,12 @@ impl<H: Host> Repairs<H> {
     }
 
     /// Whether a block has all its replicas, or has left this node meanwhile.
-    fn needs_no_more_replicas(&self, block: &RankedBlock, attempt: &RepairAttempt) -> bool {
+    fn needs_no_more_replicas(&self, block: &AgedBlock, attempt: &RepairAttempt) -> bool {
         attempt.settled.len() == attempt.wanted_count || !self.node.store.contains(&block.id).any()
     }
 
     /// Sends a block to one node, and records the result in the `attempt` and in the counters.
-    async fn send_replica(&self, block: &RankedBlock, target: NodeId, attempt: &mut RepairAttempt) {
+    async fn send_replica(&self, block: &AgedBlock, target: NodeId, attempt: &mut RepairAttempt) {
         let transfer = Transfer { block: *block, target, purpose: attempt.purpose, ack: attempt.ack };
         let outcome = self.transfers.copy_block(&transfer).await;
         attempt.avoided.push(target);
@@ -237,7 +237,7 @@ impl<H: Host> Repairs<H> {
     fn choose_replica_node(
         &self,
         plan: &ReplicationPlan,
-        block: &RankedBlock,
+        block: &AgedBlock,
         attempt: &RepairAttempt,
     ) -> Option<NodeId> {
         let count = attempt.settled.len() + 1;
@@ -257,7 +257,7 @@ impl<H: Host> Repairs<H> {
     }
 
     /// The nodes that would accept a block according to their reports, the best first.
-    fn find_accepting_nodes(&self, block: &RankedBlock, ack: AckLevel) -> Vec<NodeId> {
+    fn find_accepting_nodes(&self, block: &AgedBlock, ack: AckLevel) -> Vec<NodeId> {
         let rank = self.node.pool_rank(block.id.namespace, block.rank);
         self.node.with_member(|member, _, _| {
             let suitable = member.warm_targets().filter(|target| target.is_durable || ack == AckLevel::Host);
@@ -268,7 +268,7 @@ impl<H: Host> Repairs<H> {
 
     /// Decides whether a block needs another attempt. If this node is draining and all other nodes have refused the block
     /// as less valuable than their own, this evicts the block, so that the drain can end.
-    fn conclude_attempt(&self, block: &RankedBlock, attempt: &RepairAttempt) -> RepairOutcome {
+    fn conclude_attempt(&self, block: &AgedBlock, attempt: &RepairAttempt) -> RepairOutcome {
         if self.needs_no_more_replicas(block, attempt) {
             return RepairOutcome::Done;
         }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Repairs;
 use crate::host::Host;
 use crate::policy::ReleaseReason;
-use crate::transfer::{LISTING_GRACE, OutgoingRank};
+use crate::transfer::{LISTING_GRACE, OutgoingEvictionRank};
 
 /// Time for all nodes to learn of a drain. Until then, one of them may release its own copy because this node has one.
 const DRAIN_NOTICE: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ impl<H: Host> Repairs<H> {
             }
             drained.push((block, replicas));
             for replica in replicas.iter().filter(|replica| replica.node != own_id) {
-                ranks.push(OutgoingRank { target: replica.node, id: block.id, rank: block.rank });
+                ranks.push(OutgoingEvictionRank { target: replica.node, id: block.id, rank: block.rank });
             }
         }
         if drained.is_empty() {

@@ -21,7 +21,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::{BlockDelta, BlockId, Tier};
-use hearth_store::RankedBlock;
+use hearth_store::AgedBlock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -106,7 +106,7 @@ impl<H: Host> Repairs<H> {
 
     /// Queues a block that an engine has used, if the directory lists too few `replicas` of it. Another node may have
     /// evicted its replica while the block was unused.
-    pub(crate) fn replicate_used_block(&self, block: &RankedBlock, replicas: &[NodeReplica]) {
+    pub(crate) fn replicate_used_block(&self, block: &AgedBlock, replicas: &[NodeReplica]) {
         let is_listed_here = replicas.iter().any(|replica| replica.node == self.node.host.node_id());
         if !is_listed_here {
             return;
@@ -133,7 +133,7 @@ impl<H: Host> Repairs<H> {
     }
 
     /// Adds a block to the backlog, at the place that its rank determines.
-    fn queue_repair(&self, block: &RankedBlock, cause: RepairCause) {
+    fn queue_repair(&self, block: &AgedBlock, cause: RepairCause) {
         let now = Instant::now();
         // The last use is negative if it was before the start of the node.
         let now_ms = (now - self.node.started_at).as_millis() as i64;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearth_proto::{BlockDelta, BlockId, NodeId};
-use hearth_store::{EvictionReason, RankedBlock, Store};
+use hearth_store::{AgedBlock, EvictionReason, Store};
 
 use super::{REPAIR_GRACE, SimulatedPoolNode, World};
 
@@ -65,7 +65,7 @@ pub(in crate::simulation) async fn check_at_rest(world: &World) {
     // A lost message or a stopped node may leave a copy with an older rank, or one that was to be withdrawn.
     let is_undisturbed = world.disturbances.loss == 0.0 && world.scenario.events.is_empty();
     for (id, used_at) in used_at {
-        let copies: Vec<RankedBlock> = nodes.iter().filter_map(|node| node.store().ranked(&id)).collect();
+        let copies: Vec<AgedBlock> = nodes.iter().filter_map(|node| node.store().ranked(&id)).collect();
         let idle_ms = used_at.elapsed().as_millis() as u64;
         // No copy may be younger than the last request for its block.
         if let Some(copy) = copies.iter().find(|copy| copy.rank.idle_ms + AGE_TOLERANCE_MS < idle_ms) {
@@ -89,7 +89,7 @@ pub(in crate::simulation) async fn check_at_rest(world: &World) {
 
 /// Checks that the replicas of one block agree on the time of its last use (INV-RANK). Only the most recently used
 /// `copies` are compared, as many as the policy requires, because surplus copies receive no ranks.
-fn check_equal_ranks(world: &World, copies: &[RankedBlock]) {
+fn check_equal_ranks(world: &World, copies: &[AgedBlock]) {
     let mut ages_ms: Vec<u64> = copies.iter().map(|copy| copy.rank.idle_ms).collect();
     ages_ms.sort_unstable();
     ages_ms.truncate(world.scenario.replicas as usize);

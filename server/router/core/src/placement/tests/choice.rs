@@ -22,7 +22,7 @@ fn queue() -> impl Strategy<Value = PrefillQueue> {
 fn worker() -> impl Strategy<Value = Worker> {
     let decode = (0.0..0.1_f64, 0.0..1e-3_f64, 0.0..1e-5_f64)
         .prop_map(|(fixed, sequence, block)| DecodeSpeed::new(fixed, sequence, block).unwrap());
-    let load = (queue(), 0..200_u64, 0..8_000_u64).prop_map(|(queue, sequences, blocks)| WorkerLoad {
+    let load = (queue(), 0..200_u64, 0..8_000_u64).prop_map(|(queue, sequences, blocks)| WorkerUtilization {
         queue,
         sequences,
         blocks,
@@ -171,7 +171,7 @@ fn idle(id: u64) -> Worker {
         id: WorkerId(id),
         prefill: PrefillCurve::PRIOR,
         decode: DecodeSpeed::new(0.01, 1e-4, 1e-7 / 16.0).unwrap(),
-        load: WorkerLoad::default(),
+        load: WorkerUtilization::default(),
         working_set_tokens: 0,
         blocks_max: 10_000,
         is_offline: false,
@@ -214,7 +214,7 @@ fn a_cached_prefix_is_preferred_until_the_queue_costs_more() {
 #[test]
 fn decode_load_is_weighted_by_the_output_length() {
     let mut busy = idle(1);
-    busy.load = WorkerLoad { sequences: 64, blocks: 5_000, ..WorkerLoad::default() };
+    busy.load = WorkerUtilization { sequences: 64, blocks: 5_000, ..WorkerUtilization::default() };
     let workers = [(busy, WorkerPrefix::resident(400)), (idle(2), WorkerPrefix::resident(0))];
     let short = PlacementRequest { output_tokens: Some(4), ..simple() };
     let long = PlacementRequest { output_tokens: Some(2_000), ..simple() };

@@ -8,7 +8,7 @@ use super::super::*;
 fn source() -> impl Strategy<Value = LoadSource> {
     let speed = (0.0..0.02_f64, 5.0..11.0_f64)
         .prop_map(|(latency_s, log)| LinkSpeed::new(latency_s, 10_f64.powf(log)).unwrap());
-    let origin = prop_oneof![Just(Origin::Worker), Just(Origin::OwnNode), Just(Origin::Cluster)];
+    let origin = prop_oneof![Just(Origin::Worker), Just(Origin::LocalNode), Just(Origin::Cluster)];
     (prop_oneof![Just(Tier::Host), Just(Tier::Nvme)], origin, 0..400_u32, speed)
         .prop_map(|(tier, origin, prefix_blocks, speed)| LoadSource { tier, origin, prefix_blocks, speed })
 }

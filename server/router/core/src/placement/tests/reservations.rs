@@ -55,8 +55,8 @@ fn change() -> impl Strategy<Value = TableCall> {
     ]
 }
 
-fn sum<'a>(live: impl Iterator<Item = (&'a Reservation, bool)>, worker: WorkerId) -> WorkerLoad {
-    let mut load = WorkerLoad::default();
+fn sum<'a>(live: impl Iterator<Item = (&'a Reservation, bool)>, worker: WorkerId) -> WorkerUtilization {
+    let mut load = WorkerUtilization::default();
     for (reservation, is_prefilled) in live.filter(|(reservation, _)| reservation.worker == worker) {
         if !is_prefilled {
             let work = PrefillWork::new(reservation.new_tokens, reservation.cached_tokens).unwrap();
@@ -196,7 +196,7 @@ fn a_reservation_expires() {
     assert_eq!(reservations.expire(NOW_MS + 59_999), 0);
     assert_eq!(reservations.load(WorkerId(1)).sequences, 1);
     assert_eq!(reservations.expire(NOW_MS + 60_000), 1);
-    assert_eq!(reservations.load(WorkerId(1)), WorkerLoad::default());
+    assert_eq!(reservations.load(WorkerId(1)), WorkerUtilization::default());
     assert_eq!(reservations.next_expiry_ms(), None);
 }
 
@@ -245,7 +245,7 @@ fn a_placement_is_reserved_as_planned() {
         id: WorkerId(9),
         prefill: PrefillCurve::PRIOR,
         decode: DecodeSpeed::default(),
-        load: WorkerLoad::default(),
+        load: WorkerUtilization::default(),
         working_set_tokens: 0,
         blocks_max: 10_000,
         is_offline: false,

@@ -11,12 +11,12 @@ use hearth_router::catalog::Query;
 use super::chain::ChainQuery;
 use super::lookup_result::LookupResult;
 use super::stored::StoredSegments;
-use crate::node::OwnNode;
+use crate::node::LocalNode;
 
 /// Finds the cause of a miss in the eviction records of the chain's partition and of this node's store.
 #[derive(Clone)]
 pub(crate) struct MissCauses {
-    pub(crate) node: Arc<OwnNode>,
+    pub(crate) node: Arc<LocalNode>,
 }
 
 impl MissCauses {

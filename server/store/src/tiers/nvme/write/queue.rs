@@ -33,9 +33,9 @@ const CANDIDATES_STEP: usize = 256;
 
 /// The blocks that wait to be written, and the number of bytes that are being written.
 pub(crate) struct WriteQueue {
-    waiting: BTreeMap<WriteRank, WriteJob>,
+    waiting: BTreeMap<WritePriority, WriteJob>,
     /// The key in `waiting` of each block, by the generation of its put.
-    ranks: FxHashMap<Generation, WriteRank>,
+    ranks: FxHashMap<Generation, WritePriority>,
     /// The waiting writes by their sequence numbers.
     arrivals: BTreeMap<u64, Arrival>,
     /// The waiting blocks with lower sequence numbers are candidates for eviction already.
@@ -55,7 +55,7 @@ struct Arrival {
 
 /// The block with the lowest rank is written first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct WriteRank {
+struct WritePriority {
     order: WriteOrder,
     /// The sequence number of the write.
     number: u64,
@@ -90,7 +90,7 @@ impl WriteQueue {
     }
 
     fn insert(&mut self, job: WriteJob, order: WriteOrder) {
-        let rank = WriteRank { order, number: job.number };
+        let rank = WritePriority { order, number: job.number };
         self.ranks.insert(job.block().generation(), rank);
         self.waiting.insert(rank, job);
     }

@@ -16,11 +16,11 @@ use super::is_node_call;
 
 /// Limits how many calls are ready to run. A call that waits for something else does not count.
 #[derive(Debug)]
-pub(crate) struct CallTurns {
+pub(crate) struct CallPermits {
     turns: Semaphore,
 }
 
-impl CallTurns {
+impl CallPermits {
     /// Allows two calls for each thread of the current runtime, which keeps all threads busy.
     pub(crate) fn new() -> Self {
         let thread_count = tokio::runtime::Handle::current().metrics().num_workers();
@@ -46,10 +46,10 @@ impl CallTurns {
     }
 }
 
-/// Middleware that runs the calls of clients through [`CallTurns`], which limits how many of them are ready to run. Calls
+/// Middleware that runs the calls of clients through [`CallPermits`], which limits how many of them are ready to run. Calls
 /// of other nodes bypass that limit, so that Raft's messages do not wait behind clients.
 pub(crate) async fn take_turns(
-    State(turns): State<Arc<CallTurns>>,
+    State(turns): State<Arc<CallPermits>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -67,7 +67,7 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_overtake_a_wave_of_calls_and_waiting_calls_block_none() {
-        let shared = Arc::new((CallTurns::new(), AtomicUsize::new(0), tokio::sync::Barrier::new(100)));
+        let shared = Arc::new((CallPermits::new(), AtomicUsize::new(0), tokio::sync::Barrier::new(100)));
         let mut calls = tokio::task::JoinSet::new();
         for shared in vec![shared.clone(); 100] {
             calls.spawn(async move {

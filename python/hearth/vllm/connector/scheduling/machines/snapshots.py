@@ -1,8 +1,8 @@
-"""The positions at which a request saves checkpoints (ADR 52, ADR 57). Pure. Positions count tokens.
+"""The positions at which a request saves snapshots (ADR 52, ADR 57). Pure. Positions count tokens.
 
-Every model has a checkpoint at the end of a prompt, where the next turn continues (INV-REUSE). A model with windows or states
+Every model has a snapshot at the end of a prompt, where the next turn continues (INV-REUSE). A model with windows or states
 can continue nowhere else, so it also has one where a prompt leaves a stored prompt, and at the end of each range that the caller
-has marked. Checkpoints of windows at a fixed interval limit the loss of a prompt that branches anywhere else.
+has marked. Snapshots of windows at a fixed interval limit the loss of a prompt that branches anywhere else.
 """
 
 from bisect import bisect_left
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 INTERVAL_BYTES_FACTOR = 4
-"""The segments between two periodic checkpoints have this many times the bytes of one checkpoint."""
+"""The segments between two periodic snapshots have this many times the bytes of one snapshot."""
 BRANCH_TOKENS_MIN = 1_024
-"""The distance from the previous checkpoint from which a prompt always gets a checkpoint where it leaves the stored segments.
+"""The distance from the previous snapshot from which a prompt always gets a snapshot where it leaves the stored segments.
 A closer position gets one only if that doubles the loaded tokens. Most close positions are the end of the previous answer,
 where no other prompt continues."""
 LOST_TOKENS_MAX = 64
@@ -33,71 +33,71 @@ SUPERSEDED_POSITIONS_MAX = 512
 
 
 class SupersededEnds(NamedTuple):
-    """The positions at which earlier turns may have left checkpoints, in ascending order."""
+    """The positions at which earlier turns may have left snapshots, in ascending order."""
 
     earlier: list[int]
     since_due: list[int]
-    """The first checkpoint among these is the last one that was written immediately. It is needed after a node's crash."""
+    """The first snapshot among these is the last one that was written immediately. It is needed after a node's crash."""
 
 
 @dataclass(frozen=True)
-class CheckpointPlaces:
-    """Chooses the positions of the checkpoints of one engine."""
+class SnapshotPositions:
+    """Chooses the positions of the snapshots of one engine."""
 
     geometry: BlockGeometry
     groups: LayerGroups
     dropped_tokens: int
     """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
     interval_tokens: int
-    """Distance between the periodic checkpoints of windows."""
+    """Distance between the periodic snapshots of windows."""
     due_tokens: int = 0
-    """The tokens whose segments weigh as much as one checkpoint with states; 0 for a model without states.
+    """The tokens whose segments weigh as much as one snapshot with states; 0 for a model without states.
 
     The first end of a prompt after each multiple of this number is written to a drive immediately (ADR 69)."""
 
     def prompt_end(self, request: "Request") -> int:
         """Returns the position from which both a repetition of a request's prompt and its next turn can continue."""
         # The last token is always computed. vLLM keeps windows and states only directly before it.
-        omitted_tokens = 1 if self.groups.needs_checkpoints else GENERATION_PROMPT_TOKENS
+        omitted_tokens = 1 if self.groups.needs_snapshots else GENERATION_PROMPT_TOKENS
         return self.geometry.last_match(request, request.num_tokens - max(omitted_tokens, self.dropped_tokens))
 
     def is_useful(self, position: int) -> bool:
-        """Returns whether a load needs a checkpoint to end at `position`."""
-        if self.groups.needs_checkpoints:
+        """Returns whether a load needs a snapshot to end at `position`."""
+        if self.groups.needs_snapshots:
             return position > 0
         return position % self.geometry.segment_tokens != 0
 
-    def choose(self, request: "Request", start: int, hints: Hints, branches: Iterable[int]) -> "CheckpointQueue":
-        """Returns the checkpoints of a request that computes its tokens from `start` on.
+    def choose(self, request: "Request", start: int, hints: Hints, branches: Iterable[int]) -> "SnapshotQueue":
+        """Returns the snapshots of a request that computes its tokens from `start` on.
 
         `branches` are the positions at which its prompt leaves other prompts. For a model with states, the queue has the
         positions at which vLLM is to keep a state. It lacks the end of the prompt, whose state vLLM always keeps.
         """
         ends = self._prompt_ends(request)
-        if not self.groups.needs_checkpoints:
-            return CheckpointQueue(start, filter(self.is_useful, ends))
+        if not self.groups.needs_snapshots:
+            return SnapshotQueue(start, filter(self.is_useful, ends))
 
         if not self.groups.states:
-            return CheckpointQueue(start, [*branches, *self._marked_ends(hints), *ends], self.interval_tokens)
+            return SnapshotQueue(start, [*branches, *self._marked_ends(hints), *ends], self.interval_tokens)
 
         # Each state shortens a step, and displaces other pages from the engine's cache. So there are no periodic ones, and a
         # mark for the whole prompt adds none.
         marked_ends = self._marked_ends(hints, before=request.num_tokens - GENERATION_PROMPT_TOKENS)
         ends_in_answer = [end for end in ends if end > request.num_tokens]
-        return CheckpointQueue(start, [*branches, *marked_ends, *ends_in_answer])
+        return SnapshotQueue(start, [*branches, *marked_ends, *ends_in_answer])
 
     def kind_of(self, start: int, end: int, hints: Hints) -> BlockKind:
-        """Returns when nodes write the checkpoint at `end` of a request that has continued at `start`."""
+        """Returns when nodes write the snapshot at `end` of a request that has continued at `start`."""
         if not self._unshared([end], hints):
             return "segment"
         return "due snapshot" if start < self._last_due_multiple(end) else "transient snapshot"
 
     def superseded_ends(self, start: int, end: int, hints: Hints) -> SupersededEnds:
-        """Returns where earlier turns may have left checkpoints that the conversation no longer needs, once a request that has
+        """Returns where earlier turns may have left snapshots that the conversation no longer needs, once a request that has
         continued at `start` has saved its own at `end`. Positions at which other conversations may continue are left out.
         """
         # A model with windows or states needs the end of the previous turn for a prompt whose last message is edited.
-        last = start - 1 if self.groups.needs_checkpoints else start
+        last = start - 1 if self.groups.needs_snapshots else start
         positions = self._unshared(self.geometry.matches(0, last)[-SUPERSEDED_POSITIONS_MAX:], hints)
         multiple = self._last_due_multiple(end)
         if multiple == 0 or multiple < last - SUPERSEDED_POSITIONS_MAX * self.geometry.match_tokens:
@@ -108,7 +108,7 @@ class CheckpointPlaces:
     def _unshared(self, positions: Iterable[int], hints: Hints) -> list[int]:
         """Returns the positions at which only the conversation of a request with these hints can continue."""
         branch_tokens = self._whole_page_tokens if self.groups.states else self.geometry.segment_tokens
-        marked_ends = self._marked_ends(hints) if self.groups.needs_checkpoints else []
+        marked_ends = self._marked_ends(hints) if self.groups.needs_snapshots else []
         return [position for position in positions if position % branch_tokens != 0 and position not in marked_ends]
 
     def _last_due_multiple(self, position: int) -> int:
@@ -135,12 +135,12 @@ class CheckpointPlaces:
 
     @property
     def _whole_page_tokens(self) -> int:
-        """The distance between possible checkpoints within a prompt. There, vLLM keeps a state only at the end of its page."""
+        """The distance between possible snapshots within a prompt. There, vLLM keeps a state only at the end of its page."""
         return lcm(self.geometry.match_tokens, *(self.groups.page_tokens[group] for group in self.groups.states))
 
 
-class CheckpointQueue:
-    """The checkpoints that a request has not reached yet."""
+class SnapshotQueue:
+    """The snapshots that a request has not reached yet."""
 
     def __init__(self, start: int, positions: Iterable[int], interval: float = inf) -> None:
         """Creates the queue of a request that computes the tokens from `start` on. The queue has all `positions` and all
@@ -158,7 +158,7 @@ class CheckpointQueue:
     def take(self, end: int) -> list[int]:
         """Removes the positions up to and including `end`, and returns them in descending order.
 
-        The latest checkpoint covers the most tokens. It comes first, because saves are skipped once the staging memory is
+        The latest snapshot covers the most tokens. It comes first, because saves are skipped once the staging memory is
         full.
         """
         due = {position for position in self._positions if position <= end}
@@ -170,33 +170,33 @@ class CheckpointQueue:
 
 
 def count_interval_tokens(window_bytes: int, block_bytes: int, geometry: BlockGeometry) -> int:
-    """Returns the distance between periodic checkpoints, which is a whole number of segments.
+    """Returns the distance between periodic snapshots, which is a whole number of segments.
 
-    The distance makes the segments between two checkpoints `INTERVAL_BYTES_FACTOR` times as large as one checkpoint.
-    `window_bytes` is the size of all windows in a checkpoint, and `block_bytes` that of one block in a segment.
+    The distance makes the segments between two snapshots `INTERVAL_BYTES_FACTOR` times as large as one snapshot.
+    `window_bytes` is the size of all windows in a snapshot, and `block_bytes` that of one block in a segment.
     """
     segment_bytes = geometry.segment_blocks * block_bytes
-    checkpoint_bytes = window_bytes
+    snapshot_bytes = window_bytes
     if geometry.has_tails:
-        checkpoint_bytes += segment_bytes
-    return ceil(INTERVAL_BYTES_FACTOR * checkpoint_bytes / segment_bytes) * geometry.segment_tokens
+        snapshot_bytes += segment_bytes
+    return ceil(INTERVAL_BYTES_FACTOR * snapshot_bytes / segment_bytes) * geometry.segment_tokens
 
 
 def count_due_tokens(state_bytes: int, block_bytes: int, geometry: BlockGeometry) -> int:
-    """Returns the number of tokens whose segments have as many bytes as a checkpoint with its tail.
+    """Returns the number of tokens whose segments have as many bytes as a snapshot with its tail.
 
-    `state_bytes` is the size of all states and windows in a checkpoint, and `block_bytes` that of one block in a segment.
+    `state_bytes` is the size of all states and windows in a snapshot, and `block_bytes` that of one block in a segment.
     """
     tail_tokens = geometry.segment_tokens if geometry.has_tails else 0
     return ceil(state_bytes * geometry.block_tokens / block_bytes) + tail_tokens
 
 
-def is_branch(checkpoint_end: int, stored_end: int) -> bool:
-    """Returns whether a request should save an additional checkpoint at `stored_end`.
+def is_branch(snapshot_end: int, stored_end: int) -> bool:
+    """Returns whether a request should save an additional snapshot at `stored_end`.
 
-    Hearth has the segments of the prompt up to `stored_end`, but its last checkpoint is at `checkpoint_end`, so the tokens in
-    between cannot be loaded. The new checkpoint is worth its size if it doubles the loadable tokens, or adds at least
+    Hearth has the segments of the prompt up to `stored_end`, but its last snapshot is at `snapshot_end`, so the tokens in
+    between cannot be loaded. The new snapshot is worth its size if it doubles the loadable tokens, or adds at least
     `BRANCH_TOKENS_MIN`.
     """
-    gained_tokens = stored_end - checkpoint_end
-    return gained_tokens > 0 and gained_tokens >= min(checkpoint_end, BRANCH_TOKENS_MIN)
+    gained_tokens = stored_end - snapshot_end
+    return gained_tokens > 0 and gained_tokens >= min(snapshot_end, BRANCH_TOKENS_MIN)

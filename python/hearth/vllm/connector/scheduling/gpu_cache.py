@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 
-class OwnCache:
+class GpuCacheView:
     """Reads vLLM's allocator of pages, and changes nothing."""
 
     def __init__(self, shape: CacheShape, identity: EngineIdentity) -> None:

@@ -49,7 +49,7 @@ class CachedPrompts:
         return (is_cached and has_prefix) or (has_media and self.has_media)
 
 
-class OwnCache:
+class EngineCache:
     """The content of all caches of an engine, including the blocks of its running requests."""
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ const WAIT_SHARE_PERMILLE: u32 = 500;
 
 /// The time between two answered blocks, measured while further blocks are waiting.
 #[derive(Default)]
-pub(in crate::connection) struct AnswerRate {
+pub(in crate::connection) struct ResponseRate {
     /// Start of the current window; `None` while no block is waiting.
     window_start: Option<Instant>,
     /// Number of blocks that were answered in the current window.
@@ -30,7 +30,7 @@ struct MeasuredRate {
     measured_at: Instant,
 }
 
-impl AnswerRate {
+impl ResponseRate {
     /// Counts a block that was answered, with its bytes or as missing. When the current window has lasted
     /// `RATE_WINDOW_MS`, the call updates the estimated time per block and begins the next window.
     pub(in crate::connection) fn record_answer(&mut self, now: Instant) {
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_request_is_refused_if_earlier_ones_take_its_time() {
-        let (mut rate, begun) = (AnswerRate::default(), Instant::now());
+        let (mut rate, begun) = (ResponseRate::default(), Instant::now());
         let second = Duration::from_secs(1);
         assert!(!rate.exceeds_deadline(usize::MAX, Duration::ZERO, begun), "no rate was measured yet");
         // One block in ten milliseconds.
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn the_rate_drops_immediately_and_rises_gradually() {
-        let (mut rate, mut now) = (AnswerRate::default(), Instant::now());
+        let (mut rate, mut now) = (ResponseRate::default(), Instant::now());
         let second = Duration::from_secs(1);
         let mut answer = |every_ms, count| {
             for _ in 0..count {

@@ -27,13 +27,13 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Asks the node on this host for copies of remote blocks.
-pub(crate) struct OwnNodeFetcher {
+pub(crate) struct LocalNodeFetcher {
     config: Arc<ClientConfig>,
     topology: Arc<Topology>,
     peers: Arc<PeerCaller>,
 }
 
-impl OwnNodeFetcher {
+impl LocalNodeFetcher {
     pub(crate) fn new(config: &Arc<ClientConfig>, topology: &Arc<Topology>, peers: &Arc<PeerCaller>) -> Self {
         Self { config: Arc::clone(config), topology: Arc::clone(topology), peers: Arc::clone(peers) }
     }
@@ -47,12 +47,12 @@ impl OwnNodeFetcher {
         options: GetOptions,
     ) {
         let deadline = self.config.deadline_after(options.timeout);
-        let Some(own_node) = self.topology.local_node() else { return };
-        let Some(own_peer) = self.topology.control_peer(own_node) else { return };
+        let Some(local_node) = self.topology.local_node() else { return };
+        let Some(own_peer) = self.topology.control_peer(local_node) else { return };
         // With one GPU in this host, the other ranks are on other hosts.
         let is_only_rank =
             !self.config.memory.gpu_localities().is_empty() && Locality::of_all_gpus().len() == 1;
-        if is_only_rank || self.topology.distance(own_node) != Distance::OwnHost {
+        if is_only_rank || self.topology.distance(local_node) != Distance::OwnHost {
             return;
         }
 
@@ -60,7 +60,7 @@ impl OwnNodeFetcher {
         let stall_ms = stall_timeout.max(STALL_TIMEOUT_MIN).as_millis() as u32;
         // A source that still delivers gets longer, because direct loads would share its link. A quarter is left for the get.
         let wait_end = deadline - time_until(deadline) / 4;
-        let blocks_by_source = self.group_by_source(lookup, own_node);
+        let blocks_by_source = self.group_by_source(lookup, local_node);
         let mut positions = Vec::new();
         let mut calls = Vec::new();
         for (source, source_positions) in &blocks_by_source {
@@ -78,7 +78,7 @@ impl OwnNodeFetcher {
         }
 
         // Incarnation 0 accepts any registration of the node.
-        let copy = Replica { node: own_node, incarnation: Incarnation(0), tier: Tier::Host };
+        let copy = Replica { node: local_node, incarnation: Incarnation(0), tier: Tier::Host };
         for (call_positions, outcomes) in positions.into_iter().zip(join_all(calls).await) {
             for (&position, outcome) in call_positions.iter().zip(outcomes) {
                 if outcome == FetchOutcome::Ready {
@@ -89,13 +89,13 @@ impl OwnNodeFetcher {
     }
 
     /// Returns the positions of the blocks that are worth a copy, by the node that should send them.
-    fn group_by_source(&self, lookup: &LookupResult, own_node: NodeId) -> BTreeMap<NodeId, Vec<usize>> {
+    fn group_by_source(&self, lookup: &LookupResult, local_node: NodeId) -> BTreeMap<NodeId, Vec<usize>> {
         let mut blocks_by_source: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (position, replicas) in lookup.replicas.iter().enumerate() {
-            if replicas.iter().any(|replica| replica.node == own_node) {
+            if replicas.iter().any(|replica| replica.node == local_node) {
                 continue;
             }
-            if let Some(source) = self.choose_source(replicas, own_node) {
+            if let Some(source) = self.choose_source(replicas, local_node) {
                 blocks_by_source.entry(source).or_default().push(position);
             }
         }
@@ -108,7 +108,7 @@ impl OwnNodeFetcher {
     }
 
     /// Returns the nearest working node with one of the `replicas`, unless gets have found another one much faster.
-    fn choose_source(&self, replicas: &[Replica], own_node: NodeId) -> Option<NodeId> {
+    fn choose_source(&self, replicas: &[Replica], local_node: NodeId) -> Option<NodeId> {
         let mut working = Vec::new();
         for replica in replicas {
             if let Some(peer) = self.topology.data_peer(replica.node)
@@ -125,7 +125,7 @@ impl OwnNodeFetcher {
                 speed.is_avoided(best_rate),
                 self.topology.distance(replica.node),
                 replica.tier,
-                replica.node.0 ^ own_node.0,
+                replica.node.0 ^ local_node.0,
             )
         })?;
         Some(replica.node)
