@@ -5,7 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-paths=(Cargo.toml Cargo.lock Makefile tests/suites.mk .cargo scripts/{cargo_test,setup,venv}.sh testkit/own_network.sh)
+paths=(Cargo.toml Cargo.lock Makefile tests/suites.mk scripts/{variables,environments}.mk .cargo scripts/{cargo_test,setup,venv}.sh testkit/own_network.sh)
 packages=()
 for input in "$@"; do
   if [ -e "$input" ]; then paths+=("$input"); else packages+=(--package "$input"); fi

@@ -1,23 +1,13 @@
-# The demonstration and the benchmarks with real engines. The Makefile includes this file.
-# FLAGS=--help lists the options of each.
+# The benchmarks that need Python or real engines. `make bench-NAME` runs one, and FLAGS=--help lists its options.
 
-# Folders for the stores and routers that Hearth is compared with, and for the load generator of AgentX.
-PEERS_DIR := $(CACHE_DIR)/peers
-AIPERF_DIR := $(CACHE_DIR)/aiperf
+include scripts/environments.mk
 
-# `make agents` and the tests use the programs of the dev profile. The peers are optimised, so comparisons use those of a release.
-PROGRAMS_DIR = $(DEBUG_DIR)
+.PHONY: agents agentx $(addprefix bench-,agents overload faults hosts python ends first-token gateway gpu-host)
+
+# Agents on real engines
+
 bench-agents bench-overload bench-faults bench-hosts: PROGRAMS_DIR = $(RELEASE_DIR)
-AGENTS_PYTHON = PATH="$(PROGRAMS_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
-	PYTHONPATH="$(call python_path,$(PROGRAMS_DIR)):$(CURDIR)/bench/agents" $(KEEP_BYTECODE) "$(PEERS_DIR)/venv/bin/python"
 HEARTH_AGENTS = $(AGENTS_PYTHON) -m hearth_agents
-
-.PHONY: peers-environment faults-environment agents bench-agents bench-overload bench-faults bench-hosts agentx test-bench-faults
-peers-environment: vllm-environment
-	bench/agents/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)"
-
-faults-environment: peers-environment
-	@scripts/setup.sh mooncake faults
 
 agents: peers-environment
 	$(HEARTH_AGENTS) demo $(FLAGS)
@@ -37,10 +27,39 @@ bench-faults: release-python-package faults-environment
 bench-hosts: release-python-package peers-environment
 	$(HEARTH_AGENTS) hosts $(FLAGS)
 
-# Tests that the benchmark of faults finds wrong answers, resumes, and ends on time. Needs root.
-test-bench-faults: faults-environment
-	cd bench/agents/tests && $(AGENTS_PYTHON) -m pytest $(PYTEST_FLAGS)
-
 agentx: peers-environment
 	scripts/venv.sh "$(AIPERF_DIR)" bench/agents/aiperf.txt
 	$(HEARTH_AGENTS) agentx $(FLAGS)
+
+# Single parts
+
+# Compares transfers from Rust and Python with their limits and with Mooncake, which needs an environment of 8 GB.
+bench-python: release-python-package peers-environment
+	@scripts/setup.sh mooncake
+	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(call python_path,$(RELEASE_DIR))" \
+		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py $(FLAGS)
+
+# Counts the bytes of the stored ends of prompts on the sessions in TRACE.
+bench-ends: vllm-environment
+	$(PYTHON_TEST_ENV) "$(VLLM_DIR)/venv/bin/python" -B -P bench/python/prompt_ends.py "$(TRACE)"
+
+# Compares the TTFT of hits on a real vLLM. PACKAGES are directories with other versions of the package `hearth`.
+bench-first-token: vllm-environment
+	$(PYTHON_TEST_ENV):tests/engines/vllm:bench/agents $(KEEP_BYTECODE) \
+		"$(VLLM_DIR)/venv/bin/python" -P bench/python/first_token.py $(PACKAGES)
+
+# Measures the time that the gateway adds, with the tokenizer of SmolLM2 and the chat template of the gateway's tests.
+# The client is from the dev profile, because its own time is subtracted.
+GATEWAY_MODEL_DIR := $(CACHE_DIR)/gateway-model
+bench-gateway: release-programs python-package
+	@scripts/setup.sh guides
+	for file in tokenizer.json tokenizer_config.json; do \
+		curl --silent --show-error --fail --location --create-dirs --output "$(GATEWAY_MODEL_DIR)/$$file" \
+			"https://huggingface.co/HuggingFaceTB/SmolLM2-135M-Instruct/resolve/main/$$file" || exit 1; \
+	done
+	cp tests/gateway/scripted/chat_template.jinja "$(GATEWAY_MODEL_DIR)"
+	"$(DEBUG_DIR)/examples/latency" "$(RELEASE_DIR)/hearth-gateway" "$(GATEWAY_MODEL_DIR)"
+
+# Prints the results of the model of a host with eight GPUs. MODEL_FLAGS="--model Llama-70B decode" selects some.
+bench-gpu-host: vllm-newest-environment
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)

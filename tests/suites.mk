@@ -1,39 +1,82 @@
-# The suites that need more than Rust: Python, engines, operators' tools, emulated machines and GPUs.
-# The Makefile includes this file. PYTEST_FLAGS="-k name" selects tests of a suite in Python.
+# The test suites beyond `make test`. `make test SUITE=NAME` runs the target test-NAME.
+# PYTEST_FLAGS="-k name" selects tests of a suite in Python, and TEST_FLAGS=name those of one in Rust.
+
+include scripts/environments.mk
+
+.PHONY: test-list test-all test-faults test-gray test-repeat test-python
+test-list:
+	@sed -n 's/^\(test-[a-z0-9 -]*\):.*/\1/p' tests/suites.mk | tr ' ' '\n' | sed 's/^test-//' | sort -u
+
+# The suites that `make check` leaves out, which take hours. The artifacts for this machine are built last, so they stay in dist/.
+LONG_SUITES := vllm-kinds gpu-host vllm-recipes vllm-newest-server vllm-sharing vllm-adapter vllm sglang-server sglang-oldest \
+	sglang-oldest-server indexers dynamo vllm-of-dynamo agents guides quickstart benchmark-commands bench-faults lab lab-nvme \
+	lab-image deploy kubernetes arm64
+test-all:
+	$(MAKE) --keep-going test SUITE="$(LONG_SUITES)"
+	$(MAKE) dist ARCH=aarch64
+	$(MAKE) test SUITE=dist ARCH=aarch64
+	$(MAKE) dist
+	$(MAKE) test SUITE="dist gpu-bundle"
+
+# Runs a suite for .ci/run, and leaves a file if it passes.
+passed-%: test-%
+	@touch "$(PASSED_DIR)/$@"
+
+# Real processes
+
+# Runs the tests with real processes that take over a minute. The skipped ones are measurements and a helper.
+# The programs run one after the other, because the clusters in `faults` have the default timeouts and need the whole machine.
+test-faults: export TEST_PROGRAMS := 1
+test-faults: setup
+	$(CARGO_TEST) --test faults --test end_to_end --test gateway -- --ignored \
+		--skip router:: --skip hit_rates:: --skip gray::measure --skip serves_as_engine $(TEST_FLAGS)
+
+# Measures the outage for each role and each way in which a host fails in part. It needs root.
+# The nodes are optimised, because several clusters with the default timeouts run concurrently.
+test-gray: setup
+	cargo build $(CARGO_FLAGS) --profile sim --no-default-features --bin hearthd
+	HEARTH_TEST_HEARTHD="$(DEBUG_DIR)/../sim/hearthd" $(CARGO_TEST) --test faults -- --ignored --nocapture gray::measure $(TEST_FLAGS)
+
+# Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
+# arguments of the test program, such as the name of a test.
+test-repeat: test-build
+	scripts/repeat.sh $(or $(RUNS),20) $(if $(SLOW),scripts/slow.sh $(SLOW)) \
+		cargo test $(CARGO_FLAGS) --test end_to_end -- $(TEST_FLAGS)
+
+# Simulations
+
+# SEED=n starts the sweeps at another seed. TEST_FLAGS=--nocapture prints the seed that finds each planted bug.
+SWEEP := HEARTH_SWEEP_FROM=$(or $(SEED),0) $(CARGO_TEST)
+# All sweeps select the same packages, so that they share their dependencies.
+SIM_FLAGS := --profile sim -p hearth-chaos -p hearth-pool -p hearth-router -p hearth-store --features hearth-router/shuttle
+
+.PHONY: test-sim test-sim-store test-sim-pool test-sim-cluster test-sim-router test-sim-directory test-sim-eviction test-sim-fabric
+test-sim: test-sim-store test-sim-pool test-sim-cluster test-sim-router test-sim-directory test-sim-eviction test-sim-fabric
+
+test-sim-store test-sim-pool test-sim-cluster: test-sim-%: setup
+	$(SWEEP) $(SIM_FLAGS) --test $*_simulation --test $*_planted_bugs -- --include-ignored $(TEST_FLAGS)
+
+test-sim-router: setup
+	$(SWEEP) $(SIM_FLAGS) --test interleavings --test router_planted_bugs -- $(TEST_FLAGS)
+
+# These take less time than their optimisation would, so they use the build of `make test`.
+test-sim-directory: setup
+	$(SWEEP) --tests -- state::tests::properties block_table:: $(TEST_FLAGS)
+
+test-sim-eviction: setup
+	$(SWEEP) --tests -- eviction::tests $(TEST_FLAGS)
+
+test-sim-fabric: setup
+	$(SWEEP) --tests -- --include-ignored session::network_tests every_missing_wait_is_found $(TEST_FLAGS)
 
 # The Python package
-
-# Tests import the package from this folder, with the native module of the dev profile. PYTHONPATH precedes the packages
-# of an environment, so a wheel that is installed there has no effect.
-PACKAGE_DIR := $(DEBUG_DIR)/python
-PYTHON_TEST_ENV := PYTEST_PLUGINS=require_a_test HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(call python_path,$(DEBUG_DIR))"
-PYTHON_TESTS = cd python/tests && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
-
-.PHONY: python-package test-python
-python-package: setup
-	cargo build $(CARGO_FLAGS) --lib --bins --examples
-	rm -rf "$(PACKAGE_DIR)"
-	mkdir "$(PACKAGE_DIR)"
-	cp -r python/hearth "$(PACKAGE_DIR)"
-	cp "$(DEBUG_DIR)/lib_hearth.so" "$(PACKAGE_DIR)/hearth/_hearth.abi3.so"
 
 test-python: python-package python-environment
 	export HEARTH_CUDA="$(DEBUG_DIR)/libhearth_fake_cuda.so" && $(PYTHON_TESTS) $(PYTEST_FLAGS)
 
 # The adapters, with the engines' classes and real nodes, but without a running model
 
-VLLM_DIR := $(CACHE_DIR)/vllm
-VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
-VLLM_RECIPES_DIR := $(CACHE_DIR)/vllm-recipes
-SGLANG_DIR := $(CACHE_DIR)/sglang
-SGLANG_OLDEST_DIR := $(CACHE_DIR)/sglang-oldest
-DYNAMO_DIR := $(CACHE_DIR)/dynamo
-
-# All engines use the packages of vLLM's environment, and one cache of their bytecode.
-KEEP_BYTECODE := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache"
 VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) "$(VLLM_DIR)/venv/bin/python" -m pytest
-# Two releases would replace each other's entries in vLLM's cache of models.
-VLLM_NEWEST_PYTHON = $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" "$(VLLM_NEWEST_DIR)/venv/bin/python"
 VLLM_NEWEST_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m pytest
 # Dynamo's plugins for pytest concern only its own tests.
 DYNAMO_PYTEST = $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
@@ -43,28 +86,6 @@ VLLM_RECIPES_TESTS = cd tests/engines/vllm-recipes && $(PYTHON_TEST_ENV) $(KEEP_
 # Runs pytest with the release of SGLang in the directory $(1).
 SGLANG_TESTS = $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 PATH="$(VLLM_DIR)/venv/bin:$$PATH" \
 	TORCH_EXTENSIONS_DIR="$(1)/extensions" $(KEEP_BYTECODE) "$(1)/venv/bin/python" -m pytest
-
-.PHONY: vllm-environment vllm-newest-environment vllm-recipes-environment sglang-environment dynamo-environment
-# Follows python-environment, because a parallel make must not run the package manager twice at once.
-vllm-environment: python-package python-environment
-	@scripts/setup.sh python python-dev vllm
-	tests/engines/vllm/install.sh "$(VLLM_DIR)"
-
-vllm-newest-environment: vllm-environment
-	tests/engines/vllm-newest/install.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
-
-vllm-recipes-environment: vllm-environment
-	tests/engines/vllm-recipes/install.sh "$(VLLM_RECIPES_DIR)" "$(VLLM_DIR)"
-
-sglang-environment: vllm-environment
-	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
-
-.PHONY: sglang-oldest-environment
-sglang-oldest-environment: sglang-environment
-	tests/engines/sglang-oldest/install.sh "$(SGLANG_OLDEST_DIR)" "$(SGLANG_DIR)"
-
-dynamo-environment: vllm-environment
-	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
 
 .PHONY: test-adapters test-vllm-adapter test-vllm-newest test-vllm-quick-recipes test-sglang
 # The longest suites come first, so that the jobs of a parallel make end together.
@@ -101,7 +122,7 @@ test-sglang-oldest: sglang-oldest-environment
 INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
-.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-indexers test-agents
+.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host test-indexers test-agents
 .PHONY: test-vllm-recipes test-vllm-newest-server test-dynamo test-sglang-server
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
@@ -122,10 +143,6 @@ test-soak: vllm-environment
 # Runs the connector on a model of a host with eight GPUs (docs/internals/adapters.md).
 test-gpu-host: vllm-newest-environment
 	$(VLLM_NEWEST_TESTS) gpu_host $(PYTEST_FLAGS)
-
-# Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
-gpu-host-figures: vllm-newest-environment
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(VLLM_NEWEST_PYTHON) -m gpu_host $(MODEL_FLAGS)
 
 # Runs vLLM's CUDA worker on the fake driver with each published recipe (docs/internals/adapters.md).
 test-vllm-recipes: vllm-recipes-environment
@@ -168,6 +185,11 @@ test-agents: sglang-environment
 	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
 		SGLANG_DIR="$(SGLANG_DIR)" $(KEEP_BYTECODE) "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
+.PHONY: test-bench-faults
+# Tests that the benchmark of faults finds wrong answers, resumes, and ends on time. Needs root.
+test-bench-faults: faults-environment
+	cd bench/agents/tests && $(AGENTS_PYTHON) -m pytest $(PYTEST_FLAGS)
+
 # The commands of the guides
 
 OWN_NETWORK := "$(CURDIR)/testkit/own_network.sh"
@@ -186,13 +208,15 @@ test-guides: sglang-environment dynamo-environment peers-environment
 
 # Follows the quickstart from a new clone, from Git and from the wheel, and compiles and downloads what the page names (9 GB).
 # The engine needs its cache of bytecode to start as fast as a user's.
-test-quickstart: python-environment dist
+test-quickstart: python-environment
+	$(MAKE) dist
 	@scripts/setup.sh python-dev vllm
 	$(IN_GUIDES) env -u CARGO_TARGET_DIR -u PYTHONDONTWRITEBYTECODE "$(PYTHON_DIR)/venv/bin/python" -B -m pytest \
 		test_from_clone.py $(PYTEST_FLAGS)
 
 # Checks the commands of docs/benchmarks.md and bench/results with the build that those pages name.
-test-benchmark-commands: build python-environment
+test-benchmark-commands: python-environment
+	$(MAKE) build
 	$(IN_GUIDES) HEARTHD="$(RELEASE_DIR)/hearthd" "$(PYTHON_DIR)/venv/bin/python" -B -m pytest test_benchmark_commands.py $(PYTEST_FLAGS)
 
 # Compatibility between releases
@@ -245,7 +269,7 @@ NOT_EMULATED := a_large_node_starts the_fake_driver_charges without_io_uring::
 
 # Tests the crates that depend on the processor, as a release compiles them for arm64. An emulator runs them on other hosts.
 test-arm64:
-	$(MAKE) dist-environment ARCH=aarch64
+	$(MAKE) -f scripts/environments.mk dist-environment ARCH=aarch64
 	export PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) && deploy/dist/emulate.sh aarch64 "$(DIST_DIR)" \
 		deploy/dist/cargo.sh aarch64 test --no-fail-fast -p hearth-proto -p hearth-crc32 -p hearth-store -p hearth-fabric -p hearth-client \
 		--tests -- $(if $(filter aarch64,$(shell uname -m)),,$(addprefix --skip=,$(NOT_EMULATED))) $(TEST_FLAGS)
@@ -293,17 +317,17 @@ test-gpu-bundle: test-build python-environment
 
 # Tools that need a nightly compiler
 
-.PHONY: fuzz miri
+.PHONY: test-fuzz test-miri
 # Needs cargo-fuzz. FUZZ_SECONDS=n is the duration of each target.
-fuzz:
-	for target in proto/header proto/body store/footer store/superblock store/entry store/decode; do \
-		( cd $${target%/*} && cargo +nightly fuzz run --target-dir "$(CARGO_TARGET_DIR)/fuzz-nightly" $${target#*/} \
+test-fuzz:
+	for target in proto/header proto/body $(addprefix server/store/,footer superblock entry decode); do \
+		( cd $${target%/*} && cargo +nightly fuzz run --target-dir "$(CARGO_TARGET_DIR)/fuzz-nightly" $${target##*/} \
 			-- -max_total_time=$(or $(FUZZ_SECONDS),60) ) || exit 1; \
 	done
 
 # Takes some minutes. MIRI_TESTS selects other tests. crossbeam-epoch tags pointers, which stacked borrows do not allow,
 # and never frees its global collector.
-miri:
+test-miri:
 	MIRIFLAGS="-Zmiri-disable-stacked-borrows -Zmiri-permissive-provenance -Zmiri-ignore-leaks -Zmiri-disable-isolation" \
 		cargo +nightly miri test $(CARGO_FLAGS) -p hearth-router --lib -- \
 		$(or $(MIRI_TESTS),epoch:: index::run_filter index::copy index::runs index::tests::readers catalog::tests::threads)

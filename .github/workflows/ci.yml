@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The steps of `make check`, on four machines.
+  # The steps of `make check`, on five machines.
   check:
     runs-on: ubuntu-24.04
     strategy:
@@ -17,9 +17,10 @@ jobs:
       matrix:
         targets:
           - lint
-          - sim
-          - demo test test-faults test-python test-release test-guides-without-engine
-          - test-adapters
+          - test SUITE=sim
+          - demo test
+          - test SUITE="faults python release guides-without-engine"
+          - test SUITE=adapters
     steps:
       - uses: actions/checkout@v4
         with:

@@ -37,7 +37,7 @@ jobs:
       # The files belong to another user than that of the container, and the artifacts record the commit.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: make JOBS="$(nproc)" dist
-      - run: make JOBS="$(nproc)" test-dist
+      - run: make JOBS="$(nproc)" test SUITE=dist
       - uses: actions/upload-artifact@v4
         with:
           name: hearth-${{ github.ref_name }}-${{ runner.arch }}

@@ -2,7 +2,7 @@
 
 The positions of the ends are those of the connector. The trace has the format of kv-cache-tester, with one hash for each 64
 tokens. Two ends count as one if they have the same position and the same hash before it. An end reaches a drive by the rule of
-a node whose memory never needs the space (ADR 69).
+a node whose memory never needs the space (docs/internals/snapshots.md).
 """
 
 import json

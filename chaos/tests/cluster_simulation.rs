@@ -46,7 +46,7 @@ fn every_invariant_holds_in_every_history() {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn a_seed_determines_the_history() {
     for seed in seeds(1, 4) {
         let report = || run_seed(program(), seed, &[]).unwrap().report;
@@ -57,7 +57,7 @@ fn a_seed_determines_the_history() {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn a_cluster_serves_while_all_its_hosts_are_replaced() {
     for seed in seeds(1, 2) {
         let history = run_seed(program(), seed, &["--autoscaler"]).expect("the simulation starts");
@@ -66,7 +66,7 @@ fn a_cluster_serves_while_all_its_hosts_are_replaced() {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn a_half_broken_host_costs_the_others_ten_seconds_at_most() {
     for seed in seeds(1, 8) {
         let history = run_seed(program(), seed, &["--gray"]).expect("the simulation starts");
@@ -75,7 +75,7 @@ fn a_half_broken_host_costs_the_others_ten_seconds_at_most() {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn a_cluster_survives_the_stop_of_all_its_directory_nodes() {
     for seed in seeds(1, 4) {
         let history = run_seed(program(), seed, &["--mass-stop"]).expect("the simulation starts");

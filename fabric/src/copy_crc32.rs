@@ -9,7 +9,7 @@ pub(crate) const COPY_BUFFER_BYTES: usize = 256 << 10;
 
 thread_local! {
     /// System calls read payloads into this buffer, from which [`copy`] takes them. Reading them into their destination and
-    /// computing the checksum there takes longer, because no cache holds that memory (ADR 20).
+    /// computing the checksum there takes longer, because no cache holds that memory (docs/internals/fabric.md).
     pub(crate) static COPY_BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; COPY_BUFFER_BYTES].into());
 }
 

@@ -9,7 +9,7 @@ The rule: modules with the same parent do not import each other, directly or thr
   children add `impl` blocks to it, which is how Rust divides a large type into files.
 
 Python imports in functions and under `TYPE_CHECKING` count too. Method calls and glob imports are not followed.
-`python3 -m doctest scripts/import_cycles.py` runs the examples.
+`python3 -m doctest scripts/lint/import_cycles.py` runs the examples.
 """
 
 import ast

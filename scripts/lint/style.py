@@ -16,7 +16,7 @@ from pathlib import Path
 
 from import_cycles import find_cycles
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 
 # The text of each file, by its path from the root of the repository.
 Files = dict[str, str]
@@ -71,7 +71,7 @@ WORDS_EXEMPT = (
     # The ZMTP specification calls its handshake a greeting.
     "server/service-common/src/zmtp.rs",
     # The list above.
-    "scripts/style.py",
+    "scripts/lint/style.py",
 )
 
 

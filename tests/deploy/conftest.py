@@ -1,4 +1,4 @@
-"""Fixtures for the tests of packages and of the tools that operators use. `make test-deploy` runs them."""
+"""Fixtures for the tests of packages and of the tools that operators use. `make test SUITE=deploy` runs them."""
 
 import os
 from pathlib import Path

@@ -147,7 +147,7 @@ def test_the_unit_of_the_package_is_valid_and_hardened_and_starts_a_node(dist, t
         assert list((tmp_path / "run/hearth").iterdir()), "the socket is in the runtime directory"
 
 
-@pytest.mark.skipif("LAB" not in os.environ, reason="needs the emulated machine: make test-lab-image")
+@pytest.mark.skipif("LAB" not in os.environ, reason="needs the emulated machine: make test SUITE=lab-image")
 def test_the_image_serves_a_tenant_over_rdma_with_the_values_of_the_chart(dist, tmp_path):
     manifests = render(RDMA)
     pod = pod_templates(manifests)[1]["spec"]

@@ -7,7 +7,7 @@ use hearth_chaos::hostile_clients::{HostileOptions, calls, run, tenants};
 use crate::MACHINE_LOCK;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "floods that occupy every core, which `make test-faults` runs"]
+#[ignore = "floods that occupy every core, which `make test SUITE=faults` runs"]
 async fn clients_are_served_during_and_after_every_attack() {
     let _machine = MACHINE_LOCK.lock().await;
     let options = HostileOptions { duration: Duration::from_millis(500), only: None, restarts: false };
@@ -17,7 +17,7 @@ async fn clients_are_served_during_and_after_every_attack() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "floods that occupy every core, which `make test-faults` runs"]
+#[ignore = "floods that occupy every core, which `make test SUITE=faults` runs"]
 async fn no_call_of_any_role_stops_a_node() {
     let _machine = MACHINE_LOCK.lock().await;
     let result = calls::run(16).await.expect("the node serves without a panic");
@@ -49,7 +49,7 @@ async fn no_call_of_any_role_stops_a_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn a_tenant_keeps_its_blocks_beside_a_greedy_one() {
     let _machine = MACHINE_LOCK.lock().await;
     let result = tenants::run(Duration::from_secs(2)).await.expect("the modest tenant is served");

@@ -1,4 +1,4 @@
-//! Faults and attacks on real processes. They need the whole machine, so only `make test-faults` runs them.
+//! Faults and attacks on real processes. They need the whole machine, so only `make test SUITE=faults` runs them.
 
 mod gray;
 mod hostile_clients;

@@ -45,7 +45,7 @@ async fn assert_passes(faults: &[Fault], checks: &[Check]) -> RunOutcome {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn kills_and_pauses_violate_no_invariant() {
     let faults = [Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
     // In a second round, more faults begin while the nodes still recover.
@@ -53,7 +53,7 @@ async fn kills_and_pauses_violate_no_invariant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn faults_during_moves_lose_no_durable_block() {
     let mut faults = vec![Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
     // Each partition is of a random kind.
@@ -64,7 +64,7 @@ async fn faults_during_moves_lose_no_durable_block() {
 /// Without clock jumps, the expiry times of claims and pins are checked exactly. The histories are short, because one
 /// late heartbeat makes a whole history inconclusive.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn operations_are_linearizable_under_faults() {
     assert_passes(&[Fault::KillLeader, Fault::PauseMajority, Fault::Terminate], &[Check::Linearizability])
         .await;
@@ -73,14 +73,14 @@ async fn operations_are_linearizable_under_faults() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn operations_are_linearizable_when_clocks_jump() {
     assert_passes(&[Fault::ClockJump, Fault::KillLeader, Fault::Pause], &[Check::Linearizability]).await;
 }
 
 /// The check runs alone, because the blocks of another workload would hide missing ones.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn acknowledged_writes_survive_the_loss_of_leaders() {
     let faults = [
         Fault::KillLeader,
@@ -94,7 +94,7 @@ async fn acknowledged_writes_survive_the_loss_of_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
     let faults = [
         Fault::DiskLost,
@@ -120,7 +120,7 @@ async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
 /// All workloads together saturate two cores, so a check may be inconclusive here. Each check has a test above in which
 /// it has to be conclusive. `hearth-chaos run` runs all checks with all faults.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn all_checks_at_once_find_no_violation() {
     let _machine = MACHINE_LOCK.lock().await;
     let faults = [Fault::KillLeader, Fault::Purged];
@@ -131,7 +131,7 @@ async fn all_checks_at_once_find_no_violation() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "twelve nodes with the default timeouts need the whole machine, which `make test-faults` gives them"]
+#[ignore = "twelve nodes with the default timeouts need the whole machine, which `make test SUITE=faults` gives them"]
 async fn simultaneous_first_starts_form_one_cluster() {
     let _machine = MACHINE_LOCK.lock().await;
     for seed in [seed(), seed() ^ 1] {

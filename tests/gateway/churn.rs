@@ -306,7 +306,7 @@ async fn send_requests(gateway: SocketAddr, session: usize, is_done: &AtomicBool
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn no_request_fails_that_an_engine_could_have_served() {
     let seed = hearth_seeds::seeds(1, 1).start;
     let options = ClusterOptions { nodes: 3, ..ClusterOptions::default() };

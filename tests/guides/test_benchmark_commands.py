@@ -1,6 +1,6 @@
 """The commands behind the published figures. No benchmark runs: the tests check that each one could start.
 
-The programs are those in the folder of `HEARTHD`. `make test-benchmark-commands` tests the programs of `make build`.
+The programs are those in the folder of `HEARTHD`. `make test SUITE=benchmark-commands` tests the programs of `make build`.
 """
 
 import os

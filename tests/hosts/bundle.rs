@@ -44,7 +44,7 @@ fn run(command: &mut Command) -> (bool, String) {
 }
 
 #[tokio::test]
-#[ignore = "needs the archive; `make test-gpu-bundle` runs it"]
+#[ignore = "needs the archive; `make test SUITE=gpu-bundle` runs it"]
 async fn a_healthy_host_passes_on_every_path() {
     let scenario = Scenario::start(HostKind::H100InfiniBand).await;
     let (has_passed, output) = run(&mut check_host(&scenario));
@@ -56,7 +56,7 @@ async fn a_healthy_host_passes_on_every_path() {
 }
 
 #[tokio::test]
-#[ignore = "needs the archive; `make test-gpu-bundle` runs it"]
+#[ignore = "needs the archive; `make test SUITE=gpu-bundle` runs it"]
 async fn gpus_that_share_a_nic_beside_idle_ones_fail() {
     let scenario = Scenario::start(HostKind::Gb200).await;
     let (has_passed, output) = run(check_host(&scenario).env("HEARTH_RDMA", "mlx5_0"));
@@ -65,7 +65,7 @@ async fn gpus_that_share_a_nic_beside_idle_ones_fail() {
 }
 
 #[tokio::test]
-#[ignore = "needs the archive; `make test-gpu-bundle` runs it"]
+#[ignore = "needs the archive; `make test SUITE=gpu-bundle` runs it"]
 async fn a_gpu_needs_all_planes_of_its_nic_and_has_staging_memory_in_huge_pages() {
     let [node_host, engine_host] =
         [1, 2].map(|number| HostKind::RoceOneSubnet.describe(number).with_planes(2));
@@ -82,7 +82,7 @@ async fn a_gpu_needs_all_planes_of_its_nic_and_has_staging_memory_in_huge_pages(
 }
 
 #[test]
-#[ignore = "needs the archive; `make test-gpu-bundle` runs it"]
+#[ignore = "needs the archive; `make test SUITE=gpu-bundle` runs it"]
 fn a_node_passes_with_a_late_nic_and_two_drives() {
     let fabric = FakeFabric::default();
     let host = fabric.add_host("node", HostKind::H100InfiniBand.describe(1));
@@ -110,7 +110,7 @@ fn a_node_passes_with_a_late_nic_and_two_drives() {
 }
 
 #[test]
-#[ignore = "needs the archive; `make test-gpu-bundle` runs it"]
+#[ignore = "needs the archive; `make test SUITE=gpu-bundle` runs it"]
 fn a_nic_that_opens_memory_before_authentication_fails() {
     let mut description = HostKind::RoceRails.describe(1);
     description.nics[2].refusals.push(Refusal::AccessFlags);

@@ -1,4 +1,4 @@
-//! Loads from a node on the worker's own host: by the GPU's NIC where that is faster, and else by a copy (ADR 54).
+//! Loads from a node on the worker's own host: by the GPU's NIC where that is faster, and else by a copy (docs/internals/fabric.md).
 
 use hearth_client::GpuPath;
 use hearth_fake_host::{HostDescription, HostKind, Refusal};

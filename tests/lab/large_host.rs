@@ -75,7 +75,7 @@ async fn a_node_with_eight_large_drives_serves_and_recovers() -> anyhow::Result<
 
 /// Processor N is on NUMA node N, and the temporary folder is on a controller of node 1.
 #[test]
-#[ignore = "needs the NUMA nodes of the lab: make test-lab-nvme"]
+#[ignore = "needs the NUMA nodes of the lab: make test SUITE=lab-nvme"]
 fn memory_and_threads_are_placed_on_numa_nodes() -> anyhow::Result<()> {
     const RANGE_BYTES: u64 = 256 << 20;
     let (runtime, folder) = (tokio::runtime::Runtime::new()?, tempfile::tempdir()?);

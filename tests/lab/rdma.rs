@@ -174,7 +174,7 @@ async fn nodes_and_clients_without_an_rdma_device_use_tcp() {
 macro_rules! lab {
     ($(async fn $name:ident() $body:block)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        #[ignore = "needs the devices of the lab: make test-lab"]
+        #[ignore = "needs the devices of the lab: make test SUITE=lab"]
         async fn $name() $body
     )*};
 }

@@ -1,4 +1,4 @@
-"""The builds between which these tests upgrade. `make test-release` and `make test-dist` run them."""
+"""The builds between which these tests upgrade. `make test SUITE=release` and `make test SUITE=dist` run them."""
 
 import os
 import sys

@@ -1,4 +1,4 @@
-"""The benchmark of faults, with real engines and stores. `make test-bench-faults` runs these tests as root."""
+"""The benchmark of faults, with real engines and stores. `make test SUITE=bench-faults` runs these tests as root."""
 
 import json
 import os

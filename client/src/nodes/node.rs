@@ -428,7 +428,7 @@ impl DataPeer {
         let now = Instant::now();
         let gpus = config.memory.gpu_localities();
         let is_local = self.uses_shm();
-        // From a node on this host, RDMA carries only loads into GPUs. All else uses shared memory (ADR 54).
+        // From a node on this host, RDMA carries only loads into GPUs. All else uses shared memory (docs/internals/fabric.md).
         if is_local && gpus.is_empty() {
             return;
         }

@@ -1,4 +1,4 @@
-//! The transport of blocks to and from the memory of a GPU (ADR 42).
+//! The transport of blocks to and from the memory of a GPU (docs/internals/fabric.md).
 //!
 //! ```text
 //! load:  arena ── CPUs ──► upload buffer ── copy engine ──► ring ── kernel ──► the engine's pages

@@ -14,7 +14,7 @@ use crate::drivers::cuda::{GpuError, PinnedAllocation};
 use crate::shm::confine_pages;
 
 /// Limit for the threads that copy the blocks of one GPU. A thread copies about 8 GB/s, so the threads of eight GPUs
-/// together already exceed the bandwidth of a host's memory (ADR 54).
+/// together already exceed the bandwidth of a host's memory (docs/internals/fabric.md).
 const COPY_THREADS_MAX: usize = 4;
 /// Bytes that a thread copies at a time. That takes 30 µs, which is longer than waking the thread.
 const COPY_CHUNK_BYTES: usize = 256 << 10;

@@ -1,4 +1,4 @@
-//! The choice of the NICs at both ends of the connections to a node (ADR 53). Pure: the devices are passed in.
+//! The choice of the NICs at both ends of the connections to a node (docs/internals/fabric.md). Pure: the devices are passed in.
 //!
 //! Each NIC of this host is paired with a device of the node, and each GPU gets its share of the NICs that are nearest to
 //! it. The processes of a host reach the same result without communication, because all see the same PCI tree.
@@ -25,7 +25,7 @@ const PLANES_MAX: usize = 8;
 /// Maximum number of other NICs that are tried if those fail.
 const SPARE_NICS_MAX: usize = 3;
 /// The least rate that NICs must have for a GPU to load from a node on the same host. CPUs copy about 160 Gbit/s for each
-/// GPU while all eight load (ADR 54).
+/// GPU while all eight load (docs/internals/fabric.md).
 const LOOPBACK_GBIT_PER_S_MIN: usize = 200;
 
 /// The two ends of an RDMA connection to a node.

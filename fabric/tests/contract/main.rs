@@ -201,8 +201,8 @@ contract!(tcp: Tcp, cfg(all()));
 contract!(tcp_with_tls: TcpWithTls, cfg(all()));
 contract!(shm: Shm, cfg(all()));
 contract!(shm_with_tls: ShmWithTls, cfg(all()));
-contract!(rdma_with_tls: RdmaWithTls, ignore = "needs the devices of the lab: make test-lab");
-contract!(rdma: Rdma, ignore = "needs the devices of the lab: make test-lab");
+contract!(rdma_with_tls: RdmaWithTls, ignore = "needs the devices of the lab: make test SUITE=lab");
+contract!(rdma: Rdma, ignore = "needs the devices of the lab: make test SUITE=lab");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_with_a_trace_have_one_summary() {

@@ -1,5 +1,5 @@
 //! Transfers of blocks between a node, this host and a GPU: with a fake CUDA driver, and on hosts with a GPU also with
-//! the real one (`make test-gpu`).
+//! the real one (`make test SUITE=gpu`).
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -39,7 +39,7 @@ macro_rules! cases {
 macro_rules! on_both {
     ($($cases:tt)*) => {
         cases!(fake_cuda, GpuFixture::fake_cuda(|_| ()), , $($cases)*);
-        cases!(device, GpuFixture::device(), #[ignore = "needs a GPU: make test-gpu"], $($cases)*);
+        cases!(device, GpuFixture::device(), #[ignore = "needs a GPU: make test SUITE=gpu"], $($cases)*);
     };
 }
 

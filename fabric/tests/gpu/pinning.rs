@@ -1,4 +1,4 @@
-//! Loads from a node on this host, whose arena is never pinned (ADR 54).
+//! Loads from a node on this host, whose arena is never pinned (docs/internals/fabric.md).
 
 use std::time::Duration;
 

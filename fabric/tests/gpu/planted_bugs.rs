@@ -24,7 +24,7 @@ fn failure_with(bug: &str) -> Option<String> {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn every_missing_wait_is_found() {
     assert_eq!(failure_with("none"), None);
     // The remaining bug needs an RDMA device: see `tests/lab/gpu.rs`.

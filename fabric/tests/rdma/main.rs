@@ -1,7 +1,7 @@
 //! Calls while the cable, a device or the node fails. Each call ends in time, with the right bytes or with a status.
 //! `tests/lab/README.md` has the table.
 //!
-//! All tests need the two devices of the test lab, and the cable between them: `make test-lab`.
+//! All tests need the two devices of the test lab, and the cable between them: `make test SUITE=lab`.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -71,7 +71,7 @@ macro_rules! faults {
     ($($(#[doc = $doc:literal])* async fn $name:ident() $body:block)*) => {$(
         $(#[doc = $doc])*
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-        #[ignore = "needs the devices of the lab: make test-lab"]
+        #[ignore = "needs the devices of the lab: make test SUITE=lab"]
         async fn $name() {
             tokio::time::timeout(TEST_TIMEOUT * 2, async $body).await.expect("the test exceeded its timeout");
         }

@@ -1,4 +1,4 @@
-"""The lengths of segments, the consecutive blocks of an engine that are stored together (ADR 40), and of windows. Pure."""
+"""The lengths of segments, the consecutive blocks of an engine that are stored together, and of windows. Pure."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass

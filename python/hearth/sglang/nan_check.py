@@ -1,4 +1,4 @@
-"""The check of each forward pass for NaN, after which a rank stores no pages until its caches are flushed (ADR 59).
+"""The check of each forward pass for NaN, after which a rank stores no pages until its caches are flushed.
 
 SGLang's own checks do not suit: `SGLANG_ENABLE_NAN_LOGITS_CHECK` terminates the engine, and `SGLANG_SANITIZE_NAN_LOGITS` changes
 the logits and is refused with some draft algorithms. This module uses the method of the latter, and only reads: the device

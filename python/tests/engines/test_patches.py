@@ -185,4 +185,4 @@ def test_the_docs_show_the_table():
     page = before + start + "\n\n".join(map(table_of, ENGINES)) + end + rest.partition(end)[2]
     if os.environ.get("HEARTH_WRITE_DOCS"):
         PAGE.write_text(page)
-    assert PAGE.read_text() == page, "run `HEARTH_WRITE_DOCS=1 make test-python PYTEST_FLAGS='-k patches'`"
+    assert PAGE.read_text() == page, "run `HEARTH_WRITE_DOCS=1 make test SUITE=python PYTEST_FLAGS='-k patches'`"

@@ -1,4 +1,4 @@
-//! Tests of `hearth run`. No node runs in them, and `make test-guides` starts real engines with the command.
+//! Tests of `hearth run`. No node runs in them, and `make test SUITE=guides` starts real engines with the command.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

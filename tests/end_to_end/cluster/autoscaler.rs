@@ -40,7 +40,7 @@ async fn wait_settled(cluster: &TestCluster, turn: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn every_host_is_replaced_by_sigterm_or_a_crash_without_an_operator() {
     let options = NodeOptions::minimal(&["--remove-down-after-s=30"]);
     let mut cluster = start_nodes_with(7, options.clone()).await;
@@ -118,7 +118,7 @@ async fn a_voter_that_has_lost_its_log_file_joins_as_a_new_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn the_five_oldest_of_eight_hosts_may_stop_together() {
     let mut cluster = start_nodes_with(8, NodeOptions::minimal(&[])).await;
     wait_settled(&cluster, 1).await;

@@ -17,7 +17,7 @@ from hearth_testkit import Node, start_node, until
 # A worker's own cache would have 1,120 tokens of such a prompt, so the number of cached tokens shows their source.
 PROMPT_TOKENS = 1_125
 STORED_TOKENS = 1_088
-"""The stored end of a prompt leaves out at least eight tokens (ADR 57)."""
+"""The stored end of a prompt leaves out at least eight tokens (docs/internals/snapshots.md)."""
 PROMPT_PUTS = 5
 """Four segments, and the checkpoint with the end of the prompt."""
 BLOCK_TOKENS = 32

@@ -42,7 +42,7 @@ def check_row(name: str, description: dict[str, Any], own_tokens: int, loaded_to
     row = f"| {' | '.join(cells)} |\n"
     if os.environ.get("HEARTH_WRITE_DOCS"):
         _write_row(name, row)
-    assert read_rows().get(name) == row, f"{PAGE} is out of date; run `HEARTH_WRITE_DOCS=1 make test-vllm-recipes`"
+    assert read_rows().get(name) == row, f"{PAGE} is out of date; run `HEARTH_WRITE_DOCS=1 make test SUITE=vllm-recipes`"
 
 
 def _write_row(name: str, row: str) -> None:

@@ -1,6 +1,6 @@
 //! Hosts that fail in part (INV-GRAY), on real processes in network namespaces. The tests need root.
 //!
-//! `make test-faults` runs a few cells and asserts no time. `make test-gray` runs all cells and the measurements.
+//! `make test SUITE=faults` runs a few cells and asserts no time. `make test SUITE=gray` runs all cells and the measurements.
 
 mod cell;
 mod faults;
@@ -52,7 +52,7 @@ async fn run_cells(cells: &[Cell], concurrent_count: usize) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn a_half_broken_host_loses_its_roles_and_is_named() {
     let _machine = MACHINE_LOCK.lock().await;
     if has_namespaces() {
@@ -72,7 +72,7 @@ async fn a_half_broken_host_loses_its_roles_and_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a long history, which `make test-faults` runs"]
+#[ignore = "a long history, which `make test SUITE=faults` runs"]
 async fn the_copies_for_a_load_use_enough_connections_to_fill_the_link() {
     let _machine = MACHINE_LOCK.lock().await;
     if has_namespaces() {
@@ -83,7 +83,7 @@ async fn the_copies_for_a_load_use_enough_connections_to_fill_the_link() {
 
 /// `GRAY_CELLS` selects the cells whose names contain all of its words, such as `Router SmallMtu`.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement, which `make test-gray` runs"]
+#[ignore = "a measurement, which `make test SUITE=gray` runs"]
 async fn measure_the_outage_for_each_role_and_fault() {
     let _machine = MACHINE_LOCK.lock().await;
     assert!(has_namespaces());
@@ -103,7 +103,7 @@ async fn measure_the_outage_for_each_role_and_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement, which `make test-gray` runs"]
+#[ignore = "a measurement, which `make test SUITE=gray` runs"]
 async fn measure_a_load_of_eight_ranks_against_the_link() {
     let _machine = MACHINE_LOCK.lock().await;
     assert!(has_namespaces());
@@ -117,7 +117,7 @@ async fn measure_a_load_of_eight_ranks_against_the_link() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement, which `make test-gray` runs"]
+#[ignore = "a measurement, which `make test SUITE=gray` runs"]
 async fn measure_that_full_cpu_load_causes_no_election() {
     let _machine = MACHINE_LOCK.lock().await;
     assert!(has_namespaces());

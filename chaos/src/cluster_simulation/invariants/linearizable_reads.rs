@@ -5,7 +5,7 @@
 //!
 //! *Source*: Herlihy and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", TOPLAS 1990; Ongaro,
 //! "Consensus: Bridging Theory and Practice", section 6.4 (ReadIndex);
-//! docs/adr/0018-linearizable-reads-without-leases.md.
+//! docs/internals/raft.md.
 
 use hearth_proto::{GroupId, NamespaceId, v1};
 

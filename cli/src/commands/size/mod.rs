@@ -21,19 +21,19 @@ use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// The usual length of vLLM's segments (ADR 40).
+/// The usual length of vLLM's segments (docs/internals/adapters.md).
 const SEGMENT_TOKENS: u32 = 256;
-/// Size of a segment on one shard above which vLLM's segments become shorter (ADR 40).
+/// Size of a segment on one shard above which vLLM's segments become shorter (docs/internals/adapters.md).
 const SEGMENT_BYTES_MAX: f64 = 32.0 * 1_024.0 * 1_024.0;
 /// The default block size of vLLM.
 const PAGE_TOKENS: u32 = 16;
-/// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (ADR 31).
+/// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (docs/internals/store.md).
 const FILL_RATIO: f64 = 0.93;
-/// Snapshots that a session keeps until it has been idle: the ends of its last two turns (ADR 69).
+/// Snapshots that a session keeps until it has been idle: the ends of its last two turns (docs/internals/snapshots.md).
 const HELD_SNAPSHOTS: f64 = 2.0;
 /// Part of a node's memory for blocks that the held snapshots may take.
 const HELD_SNAPSHOTS_SHARE: f64 = 0.5;
-/// Memory for each block in the store of its node (ADR 37).
+/// Memory for each block in the store of its node (docs/internals/store.md).
 const INDEX_BLOCK_BYTES: f64 = 121.0;
 /// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench scale`).
 const DIRECTORY_BLOCK_BYTES: f64 = 16.0;

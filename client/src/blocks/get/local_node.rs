@@ -1,4 +1,4 @@
-//! The fetch of remote blocks to the node on this host, for ranks that read the same blocks over one link (ADR 62).
+//! The fetch of remote blocks to the node on this host, for ranks that read the same blocks over one link (docs/internals/fabric.md).
 //!
 //! A fetch only adds replicas to a lookup. The get that follows still knows the remote ones, and turns to them if the own
 //! node fails or has evicted a copy.

@@ -777,7 +777,7 @@ fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
         enable_pre_vote: Some(true),
         // Elections stay off until `set_may_vote`, because the data folder may be an older copy.
         enable_elect: false,
-        // A restarted leader may have lost entries that it had already sent, so it must not continue its term (ADR 19).
+        // A restarted leader may have lost entries that it had already sent, so it must not continue its term (docs/internals/raft.md).
         enable_leader_restore: Some(false),
         // A follower whose folder was replaced by an older copy gets the missing entries again. Without this option the
         // leader would assume that it has them (INV-MEMBER).

@@ -1,4 +1,4 @@
-//! Purge epochs: which keys of engines are revoked (INV-REVOKE, ADR 58).
+//! Purge epochs: which keys of engines are revoked (INV-REVOKE, docs/internals/correctness.md).
 //!
 //! Each key of an engine has a model tag and an epoch. A purge raises the epoch of all tags in its namespace, except
 //! those that only other served names have used. It therefore also covers weights that no engine could register.

@@ -19,7 +19,7 @@ use crate::topology::Locality;
 ///
 /// It has staging memory, which is allocated when it is first used. That memory and the rings of
 /// [attached](TransferMemory::attach) GPUs are registered with each device once, and never for a single block. The arenas of
-/// nodes on this host are mapped, and registered with no device (ADR 54).
+/// nodes on this host are mapped, and registered with no device (docs/internals/fabric.md).
 ///
 /// A forked process has none of this memory. It may drop the buffers that it has inherited, but must not access them.
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! Peers without a certificate, between the two devices of the test lab (`make test-lab`).
+//! Peers without a certificate, between the two devices of the test lab (`make test SUITE=lab`).
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;

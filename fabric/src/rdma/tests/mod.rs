@@ -1,4 +1,4 @@
-//! The channel between the two devices of the test lab (`make test-lab`), r0 and r1, which are the ends of a cable.
+//! The channel between the two devices of the test lab (`make test SUITE=lab`), r0 and r1, which are the ends of a cable.
 
 mod hostile;
 

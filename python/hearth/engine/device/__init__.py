@@ -1,1 +1,1 @@
-"""An engine's cache on its device: indexed copies with PyTorch, and the GPU transport with its self-test (ADR 42)."""
+"""An engine's cache on its device: indexed copies with PyTorch, and the GPU transport with its self-test."""

@@ -1,4 +1,4 @@
-"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE, ADR 58)."""
+"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE, docs/internals/correctness.md)."""
 
 import time
 import weakref

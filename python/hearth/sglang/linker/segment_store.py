@@ -1,4 +1,4 @@
-"""The segments of one rank in Hearth: their keys, their layout, and the threads that transfer them (ADR 40).
+"""The segments of one rank in Hearth: their keys, their layout, and the threads that transfer them (docs/internals/adapters.md).
 
 A segment has a fixed number of SGLang's pages under the hash of the last one, and one part for each rank with distinct pages.
 """

@@ -1,4 +1,4 @@
-"""Which groups of layers are stored in segments and which in snapshots, and how a worker divides them (ADR 40, ADR 52)."""
+"""Which groups of layers are stored in segments and which in snapshots, and how a worker divides them."""
 
 from collections.abc import Mapping, Sequence
 from math import inf
@@ -55,7 +55,7 @@ def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
     windows: dict[int, Window] = {}
     for group, window in attention.items():
         # The groups with the longest reach form the segments, even if they have a window. A long window stays in segments
-        # too, because each turn of a conversation would store all of it again in a snapshot (ADR 52).
+        # too, because each turn of a conversation would store all of it again in a snapshot (docs/internals/snapshots.md).
         if window and window.tokens < longest_tokens and window.tokens <= WINDOW_TOKENS_MAX:
             windows[group] = window
         else:

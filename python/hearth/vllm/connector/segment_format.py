@@ -1,4 +1,4 @@
-"""How the caches of an engine's workers are divided into blocks of Hearth (ADR 40). Pure.
+"""How the caches of an engine's workers are divided into blocks of Hearth (docs/internals/adapters.md). Pure.
 
 A *segment* has the layers that attend to all tokens for some consecutive blocks of the engine, under the hash of the last one.
 It has one part for each distinct shard, or several if one would be too large.

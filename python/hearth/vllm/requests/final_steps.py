@@ -1,4 +1,4 @@
-"""The empty steps that release the last held saves of an engine without a loop of its own (ADR 59).
+"""The empty steps that release the last held saves of an engine without a loop of its own (docs/internals/correctness.md).
 
 Only the plan of a later step releases a save. An engine in its own process runs that step by itself. With
 `VLLM_ENABLE_V1_MULTIPROCESSING=0`, the class `LLM` stops after the last token, and its prompts would stay in staging memory.

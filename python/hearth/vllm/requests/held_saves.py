@@ -1,4 +1,4 @@
-"""The saves that wait in the workers' staging memory until the output of their step has shown no NaN (ADR 59). Pure."""
+"""The saves that wait in the workers' staging memory until the output of their step has shown no NaN. Pure."""
 
 from collections import deque
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The count of NaN in the logits of each request, which a worker adds to the output of its steps (ADR 59).
+"""The count of NaN in the logits of each request, which a worker adds to the output of its steps (docs/internals/correctness.md).
 
 vLLM counts only with `VLLM_COMPUTE_NANS_IN_LOGITS=1`. That variable would also reach the other engines of this process and of
 its children, so this module enables the count on one model runner. It also corrects the count in steps with draft tokens: vLLM

@@ -1,4 +1,4 @@
-"""The scheduler's reaction to NaN in the logits of a request, which the workers count with `nan_counts` (ADR 59).
+"""The scheduler's reaction to NaN in the logits of a request, which the workers count with `nan_counts`.
 
 vLLM keeps the blocks of such a request in its own cache, so its prompt becomes stale.
 """

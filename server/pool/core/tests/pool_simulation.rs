@@ -21,7 +21,7 @@ fn a_seed_repeats_its_run() {
 }
 
 #[test]
-#[ignore = "is run by `make sim`"]
+#[ignore = "is run by `make test SUITE=sim`"]
 fn moves_keep_up_with_a_host_that_writes_5_gb_per_second() {
     // Sixteen new blocks of 32 MiB every 100 ms are 5.4 GB/s. The nodes have 128 GiB, and are filled twice.
     let requests = (0..2_048).map(|number| SimulatedRequest {

@@ -1,6 +1,6 @@
 """Benchmark: transfers of pages between SGLang's memory and a node, compared with copies within that memory.
 
-Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test-sglang`.
+Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test SUITE=sglang`.
 
 Both transfer the same bytes in turns. Every page is verified. The output has the medians and their ratio.
 """

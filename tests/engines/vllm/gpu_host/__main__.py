@@ -1,6 +1,6 @@
 """Prints the figures of the model of a host with eight GPUs as a Markdown table.
 
-`make gpu-host-figures` runs it.
+`make bench-gpu-host` runs it.
 """
 
 from argparse import ArgumentParser

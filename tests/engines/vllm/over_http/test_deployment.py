@@ -27,7 +27,7 @@ VERIFIED_TOKENS = 8 * SEGMENT_TOKENS
 """The complete segments in a prompt of `hearth verify`."""
 TEXT_TOKENS = 1_100
 STORED_TEXT_TOKENS = 1_088
-"""The stored end of a `new_text`, with and without the 18 tokens of the chat template (ADR 57)."""
+"""The stored end of a `new_text`, with and without the 18 tokens of the chat template (docs/internals/snapshots.md)."""
 FAILED, BAD_REQUEST, MISSED = 1, 2, 3
 """Exit statuses of `hearth`."""
 

@@ -1,6 +1,6 @@
 """Benchmark: transfers of chunks between the memory of vLLM's tiering manager and a node, compared with copies.
 
-Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test-vllm`. Add the folder `without_engine` to that path.
+Run it with the Python, `HEARTHD` and `PYTHONPATH` of `make test SUITE=vllm`. Add the folder `without_engine` to that path.
 
 One engine loads the chunks that another one has stored. Every byte is verified. The output has the medians and their
 ratio.

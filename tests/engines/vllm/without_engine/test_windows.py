@@ -1,4 +1,4 @@
-"""Models with windows, which continue a prompt only at a snapshot (ADR 52), and requests that share a load.
+"""Models with windows, which continue a prompt only at a snapshot (docs/internals/snapshots.md), and requests that share a load.
 
 The stand-in for the model verifies every page that a model would read.
 """

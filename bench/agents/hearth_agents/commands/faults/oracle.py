@@ -22,7 +22,7 @@ SESSION_COUNT = 36
 STORED_TOKENS = 1_024
 """The tokens of a first turn that every store can keep: four segments of Hearth or chunks of LMCache."""
 FIRST_TURN_TOKENS = STORED_TOKENS + 8
-"""With this length, Hearth needs no checkpoint for the end of the prompt (ADR 57), so all stores keep the same tokens."""
+"""With this length, Hearth needs no checkpoint for the end of the prompt, so all stores keep the same tokens."""
 SECOND_TURN_TOKENS = FIRST_TURN_TOKENS + 256
 """A second turn adds a segment, so that engines also write to the store during an event."""
 ANSWER_TOKENS = 4

@@ -41,7 +41,7 @@ ROUND_SESSIONS = 10
 SAVE_SECONDS_MAX = 60
 """Longest wait for the blocks of the first turns, which an engine may still be saving after its answer."""
 OMITTED_TOKENS = 8
-"""The stored end of a prompt leaves out at least this many tokens (ADR 57)."""
+"""The stored end of a prompt leaves out at least this many tokens (docs/internals/snapshots.md)."""
 PEERS = {"round-robin": RoundRobinRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
 TITLES = {
     "first": "Hearth's gateway, first sessions",

@@ -110,7 +110,7 @@ impl ConnectionPool {
 
     /// Returns the connections that may carry a transfer to or from memory at `locality`. Without a shared-memory
     /// connection, these are all connections. With one, an RDMA connection qualifies only if its device is on the PCI
-    /// switch of the GPU at `locality`, and writes directly into that GPU (ADR 54).
+    /// switch of the GPU at `locality`, and writes directly into that GPU (docs/internals/fabric.md).
     fn suited_for(&self, locality: Locality) -> impl Iterator<Item = &Arc<PooledConnection>> {
         let uses_shm = self.uses_shm();
         self.connections.iter().filter(move |pooled| {

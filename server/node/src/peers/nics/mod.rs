@@ -32,7 +32,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The RDMA devices that a node uses now.
 pub(crate) struct Nics {
-    /// The arena, as other nodes read copies from it. Its registrations are apart from the listener's (ADR 61).
+    /// The arena, as other nodes read copies from it. Its registrations are apart from the listener's (docs/internals/fabric.md).
     pub(crate) memory_for_copies: TransferMemory,
     pub(crate) class: RdmaClass,
     config: Config,

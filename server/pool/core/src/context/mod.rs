@@ -41,7 +41,7 @@ pub struct PoolConfig {
     /// Whether the node moves unused blocks, accepts those of others, and copies popular ones. Replicas, drains and the
     /// quotas of namespaces do not depend on it.
     pub is_pooled: bool,
-    /// Whether the node is the tier of remote storage (ADR 64).
+    /// Whether the node is the tier of remote storage (docs/internals/pool.md).
     pub is_cold: bool,
     /// Whether the last tier is on drives. Such a node directs puts to other nodes, instead of moving blocks to them.
     pub has_drives: bool,

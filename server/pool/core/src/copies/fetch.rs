@@ -1,4 +1,4 @@
-//! Fetches: additional copies for which several ranks on this host wait, so that each block crosses the link once (ADR 62).
+//! Fetches: additional copies for which several ranks on this host wait, so that each block crosses the link once (docs/internals/fabric.md).
 //!
 //! This module owns the transfers in flight, and holds a lease on each copy until the ranks have had time to read it. The copy
 //! then belongs to [`PopularCopies`], which removes it after a few seconds unless engines look it up again.

@@ -1,4 +1,4 @@
-//! The hit rate that the cluster would have with other capacities (ADR 68).
+//! The hit rate that the cluster would have with other capacities (docs/internals/pool.md).
 //!
 //! Every node samples the lookups and puts of its clients, and adds the sample to its reports. The coordinator passes
 //! the samples of all nodes through one [`Shards`], and answers each report with the curve.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use hearth_proto::BlockId;
 use rustc_hash::FxHashMap;
 
-/// Time without a use after which a snapshot is written. ADR 69 compares other times.
+/// Time without a use after which a snapshot is written. docs/internals/snapshots.md compares other times.
 pub(crate) const IDLE_US: u64 = 900_000_000;
 /// Held snapshots may take 1/N of the arena, where N is this value. The rest can be evicted without waiting for a drive.
 const ARENA_DIVISOR: u64 = 2;

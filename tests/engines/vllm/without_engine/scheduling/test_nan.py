@@ -1,4 +1,4 @@
-"""The blocks of a request with NaN are not saved, nor any that are computed from them (ADR 59)."""
+"""The blocks of a request with NaN are not saved, nor any that are computed from them (docs/internals/correctness.md)."""
 
 import os
 from types import SimpleNamespace

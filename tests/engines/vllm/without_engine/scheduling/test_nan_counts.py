@@ -1,4 +1,4 @@
-"""A worker with Hearth reports NaN for the right request, without a variable and without a wait for the device (ADR 59)."""
+"""A worker with Hearth reports NaN for the right request, without a variable and without a wait for the device."""
 
 import os
 from importlib.util import find_spec

@@ -1,4 +1,4 @@
-"""The ends of prompts (ADR 57). The stand-in for the model verifies every page that a model would read."""
+"""The ends of prompts (docs/internals/snapshots.md). The stand-in for the model verifies every page that a model would read."""
 
 import random
 from dataclasses import replace
@@ -193,7 +193,7 @@ def test_the_ends_of_earlier_turns_are_demoted(engine: MakeEngine, monkeypatch, 
 
 
 def test_a_snapshot_is_due_once_the_new_segments_outweigh_it(engine: MakeEngine, monkeypatch):
-    """ADR 69. The last due snapshot is not demoted, because a node that has crashed has no later one."""
+    """docs/internals/snapshots.md. The last due snapshot is not demoted, because a node that has crashed has no later one."""
     demoted = record_keys(monkeypatch, "submit_demote")
     ours = engine("long states", ranks=1, match_tokens=32)
     ours.serve([3])

@@ -1,4 +1,4 @@
-"""Loads from other hosts, with the real loader: their bytes on the link, and the nodes that can delay them (ADR 62)."""
+"""Loads from other hosts, with the real loader: their bytes on the link, and the nodes that can delay them."""
 
 import json
 import os

@@ -84,7 +84,7 @@ class Lookups:
     ) -> None:
         """Prepares to look up the snapshots at `ends`, in place of those that `lookup` has.
 
-        A search is no use of the snapshots, which would keep those of all earlier turns from being evicted (ADR 52).
+        A search is no use of the snapshots, which would keep those of all earlier turns from being evicted.
         """
         # A round that has not started takes the snapshots along.
         rounds = [each.segments.round for each in (lookup, tracked.calls.cached_lookup) if each]

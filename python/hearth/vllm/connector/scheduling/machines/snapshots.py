@@ -1,4 +1,4 @@
-"""The positions at which a request saves snapshots (ADR 52, ADR 57). Pure. Positions count tokens.
+"""The positions at which a request saves snapshots (docs/internals/snapshots.md). Pure. Positions count tokens.
 
 Every model has a snapshot at the end of a prompt, where the next turn continues (INV-REUSE). A model with windows or states
 can continue nowhere else, so it also has one where a prompt leaves a stored prompt, and at the end of each range that the caller
@@ -53,7 +53,7 @@ class SnapshotPositions:
     due_tokens: int = 0
     """The tokens whose segments weigh as much as one snapshot with states; 0 for a model without states.
 
-    The first end of a prompt after each multiple of this number is written to a drive immediately (ADR 69)."""
+    The first end of a prompt after each multiple of this number is written to a drive immediately."""
 
     def prompt_end(self, request: "Request") -> int:
         """Returns the position from which both a repetition of a request's prompt and its next turn can continue."""

@@ -1,7 +1,7 @@
 """The steps of the engine: their requests, their durations, and the time for which its scheduler may wait in each. Pure.
 
 A request whose lookup or claim has no result yet misses the step that is being planned. Both usually take much less time
-than a step, so the scheduler waits briefly for them (ADR 29).
+than a step, so the scheduler waits briefly for them (docs/internals/adapters.md).
 """
 
 from collections import deque

@@ -53,7 +53,7 @@ fn every_driver_serves_a_raw_block_device() {
 
 /// The lab has controllers with sectors of 512 bytes and of 4 KiB. Their contents are lost.
 #[test]
-#[ignore = "needs the controllers of the lab: make test-lab-nvme"]
+#[ignore = "needs the controllers of the lab: make test SUITE=lab-nvme"]
 fn every_driver_serves_an_nvme_controller() {
     let devices =
         std::env::var("HEARTH_TEST_NVME").expect("HEARTH_TEST_NVME lists devices, separated by colons");
