@@ -1,4 +1,4 @@
-"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE."""
+"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE)."""
 
 import time
 import weakref
