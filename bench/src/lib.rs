@@ -13,7 +13,6 @@
 //! | `demo.rs` | `demo`, `replay` | a workload replayed through a cluster |
 //! | `fabric/` | `fabric` | transfers between a node and an engine or a GPU |
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
-//! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
 //! | `processes.rs` | `processes` | start, idle cost and recovery of a hundred real nodes |
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
@@ -23,7 +22,6 @@
 mod demo;
 mod fabric;
 mod measure;
-mod policy;
 #[cfg(feature = "sim")]
 mod pool;
 mod processes;
@@ -62,8 +60,6 @@ enum Command {
     Fabric(fabric::FabricArgs),
     /// Lookups and updates of the router's prefix index.
     RouterIndex(index::IndexArgs),
-    /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
-    Policy(policy::PolicyArgs),
     /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
     #[cfg(feature = "sim")]
     Pool(pool::PoolArgs),
@@ -210,7 +206,6 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
         Command::Replay(args) => demo::run(*args).await,
         Command::Fabric(args) => fabric::run(args).await,
         Command::RouterIndex(args) => index::run(args).await,
-        Command::Policy(args) => policy::run(args).await,
         #[cfg(feature = "sim")]
         Command::Pool(args) => pool::run(args).await,
         #[cfg(not(feature = "sim"))]

@@ -84,7 +84,7 @@ pub(super) fn count_requests_using<'a>(
 
 /// Blocks in the order of their last uses, which are numbered.
 #[derive(Default)]
-struct IdealTier {
+pub(super) struct IdealTier {
     last_uses: HashMap<u32, u64>,
     blocks_by_use: BTreeMap<u64, u32>,
     use_count: u64,
@@ -93,12 +93,12 @@ struct IdealTier {
 }
 
 impl IdealTier {
-    fn contains(&self, block: u32) -> bool {
+    pub(super) fn contains(&self, block: u32) -> bool {
         self.last_uses.contains_key(&block)
     }
 
     /// Makes `block` the most recently used block, and inserts it if it is missing. Nothing is evicted.
-    fn record_use(&mut self, block: u32, sizes: &BlockSizes) {
+    pub(super) fn record_use(&mut self, block: u32, sizes: &BlockSizes) {
         self.use_count += 1;
         if let Some(previous_use) = self.last_uses.insert(block, self.use_count) {
             self.blocks_by_use.remove(&previous_use);
@@ -108,7 +108,7 @@ impl IdealTier {
         self.blocks_by_use.insert(self.use_count, block);
     }
 
-    fn evict_down_to(&mut self, capacity_blocks: usize, sizes: &BlockSizes) {
+    pub(super) fn evict_down_to(&mut self, capacity_blocks: usize, sizes: &BlockSizes) {
         while self.size > capacity_blocks as f64 {
             let (_, block) = self.blocks_by_use.pop_first().expect("the tier exceeds its capacity");
             self.last_uses.remove(&block);

@@ -6,18 +6,23 @@
 //! | File | What |
 //! |---|---|
 //! | `sessions.rs` | the requests, generated or from a trace |
+//! | `trace.rs` | recorded sessions as one list of requests in order of time |
 //! | `plan.rs` | the scenarios: nodes, events, and the requests that are measured |
 //! | `ideal.rs` | ideal caches, which determine the length of a run and serve as peers |
 //! | `nodes.rs` | a scenario on real nodes |
 //! | `comparison.rs` | the figures of one run, and the summary of several runs |
 //! | `reads.rs` | the rates of reads behind limited links |
+//! | `fair_shares.rs` | a test of the hit rate that fair shares cost |
 
 mod comparison;
+#[cfg(test)]
+mod fair_shares;
 mod ideal;
 mod nodes;
 mod plan;
 mod reads;
 mod sessions;
+mod trace;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -9,7 +9,7 @@ use hearth_workload::sessions::{WorkloadSlice, read_trace};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::policy::trace::BlockTrace;
+use super::trace::BlockTrace;
 
 /// Tokens of a block of a trace. Long blocks keep the number of transfers low.
 const TRACE_BLOCK_TOKENS: u32 = 1_024;
@@ -91,7 +91,7 @@ impl PoolWorkload {
     pub(super) fn read(file: &Path, session_interval: Duration) -> anyhow::Result<Self> {
         let (_, workload) = read_trace(file, WorkloadSlice::default())?;
         ensure!(!workload.sessions.is_empty(), "{} has no sessions", file.display());
-        let trace = BlockTrace::new(&workload, Some(session_interval));
+        let trace = BlockTrace::new(&workload, session_interval);
         let segment_blocks = (TRACE_BLOCK_TOKENS / trace.block_tokens).max(1);
         let trace = trace.in_segments(segment_blocks);
 

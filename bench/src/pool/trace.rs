@@ -1,89 +1,54 @@
 //! Workloads for simulated caches: requests in order of time, each with a chain of numbered blocks.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
-use hearth_proto::Priority;
 use hearth_workload::sessions::{ChainTip, Workload};
 
 /// One request of the trace.
 #[derive(Clone, Debug)]
-pub(crate) struct CacheRequest {
+pub(super) struct CacheRequest {
     /// Time at which the request is sent, different for every request.
-    pub(crate) at_us: u64,
+    pub(super) at_us: u64,
     /// The last block of its chain.
-    pub(crate) tip: u32,
-    pub(crate) session: u32,
-    /// Whether it is the last request of its session.
-    pub(crate) is_last: bool,
-    /// Number of blocks at the start of the chain that belong to the setup, which sessions share.
-    pub(crate) setup_blocks: u32,
+    pub(super) tip: u32,
+    pub(super) session: u32,
 }
 
 /// All requests, and the tree of their blocks. Block 0 is the root and not a real block.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct BlockTrace {
-    pub(crate) block_tokens: u32,
+pub(super) struct BlockTrace {
+    pub(super) block_tokens: u32,
     /// The previous block of each block in its chain, indexed by block number.
-    pub(crate) parents: Vec<u32>,
+    pub(super) parents: Vec<u32>,
     /// The number of blocks before each block in its chain, indexed by block number.
-    pub(crate) depths: Vec<u32>,
-    pub(crate) requests: Vec<CacheRequest>,
+    pub(super) depths: Vec<u32>,
+    pub(super) requests: Vec<CacheRequest>,
 }
 
 /// Minimum time between two requests, slightly more than a tick of the eviction policy. Traces often record only whole
 /// seconds. Without this gap, unrelated requests would share a tick, in which the store evicts the deepest blocks first.
 const REQUEST_GAP_US_MIN: u64 = 70_000;
-/// Time between the last request of a session and the start of the next one, if sessions run one at a time.
-const SESSION_GAP: Duration = Duration::from_secs(1);
-/// Minimum priority of the setup, by which it is distinguished from the conversation.
-const PRIORITY_SETUP: u8 = 80;
 
 impl BlockTrace {
     /// Merges the sessions of `workload` into one list of requests in order of time. Sessions without a recorded start
-    /// begin at intervals of `session_interval`. If that is `None`, each session begins after the previous one has ended.
-    pub(crate) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
+    /// begin at intervals of `session_interval`.
+    pub(super) fn new(workload: &Workload, session_interval: Duration) -> Self {
         let parents = vec![0; workload.tree.block_count() + 1];
         let mut trace = Self { block_tokens: workload.block_tokens, parents, ..Self::default() };
         let mut next_start = Duration::ZERO;
         for (number, session) in workload.sessions.iter().enumerate() {
             let start = session.start.unwrap_or(next_start);
-            let duration = session.requests.iter().map(|request| request.at).max().unwrap_or_default();
-            next_start += session_interval.unwrap_or(duration + SESSION_GAP);
+            next_start += session_interval;
 
             for request in &session.requests {
                 trace.add_parents(workload, request.prompt);
-                // A workload marks the setup only by its priority: it is the first range, if that range has a high one.
-                let setup_blocks = match request.ranges.first() {
-                    Some(range) if range.priority >= setup_priority() => range.end_block,
-                    _ => 0,
-                };
                 trace.requests.push(CacheRequest {
                     at_us: (start + request.at).as_micros() as u64,
                     tip: request.prompt.index() as u32,
                     session: number as u32,
-                    is_last: false,
-                    setup_blocks,
                 });
             }
         }
-        trace.compute_depths();
-        trace.sort_requests();
-        trace
-    }
-
-    /// Creates a trace with a request for each of `tips`, one per second and each in its own session.
-    #[cfg(test)]
-    pub(crate) fn from_chains(parents: Vec<u32>, tips: &[u32]) -> Self {
-        let request = |(index, &tip)| CacheRequest {
-            at_us: index as u64 * 1_000_000,
-            tip,
-            session: index as u32,
-            is_last: true,
-            setup_blocks: 0,
-        };
-        let mut trace =
-            Self { parents, requests: tips.iter().enumerate().map(request).collect(), ..Self::default() };
         trace.compute_depths();
         trace.sort_requests();
         trace
@@ -110,8 +75,7 @@ impl BlockTrace {
         }
     }
 
-    /// Sorts the requests by time, and delays them where necessary so that they are [`REQUEST_GAP_US_MIN`] apart. Then
-    /// sets `is_last` in the last request of each session.
+    /// Sorts the requests by time, and delays them where necessary so that they are [`REQUEST_GAP_US_MIN`] apart.
     fn sort_requests(&mut self) {
         self.requests.sort_by_key(|request| request.at_us);
 
@@ -120,18 +84,11 @@ impl BlockTrace {
             request.at_us = request.at_us.max(earliest_us);
             earliest_us = request.at_us + REQUEST_GAP_US_MIN;
         }
-
-        // Going backwards, the first request that is seen of a session is its last.
-        let mut seen_sessions = HashSet::new();
-        for request in self.requests.iter_mut().rev() {
-            request.is_last = seen_sessions.insert(request.session);
-        }
     }
 
     /// Returns a coarser trace, in which one block stands for `segment_blocks` consecutive blocks of a chain. The
     /// incomplete segment at the end of a chain is left out, and so is a request without any complete segment.
-    #[cfg(feature = "sim")]
-    pub(crate) fn in_segments(&self, segment_blocks: u32) -> Self {
+    pub(super) fn in_segments(&self, segment_blocks: u32) -> Self {
         let mut trace =
             Self { block_tokens: self.block_tokens * segment_blocks, parents: vec![0], ..Self::default() };
 
@@ -151,8 +108,7 @@ impl BlockTrace {
         for request in &self.requests {
             let tip = last_segments[request.tip as usize];
             if tip != 0 {
-                let setup_blocks = request.setup_blocks / segment_blocks;
-                trace.requests.push(CacheRequest { tip, setup_blocks, ..request.clone() });
+                trace.requests.push(CacheRequest { tip, ..request.clone() });
             }
         }
         trace.compute_depths();
@@ -161,12 +117,12 @@ impl BlockTrace {
     }
 
     /// Returns the number of different blocks.
-    pub(crate) fn block_count(&self) -> usize {
+    pub(super) fn block_count(&self) -> usize {
         self.parents.len().saturating_sub(1)
     }
 
     /// Replaces the contents of `chain` with the blocks of a request, from first to last.
-    pub(crate) fn chain_into(&self, request: &CacheRequest, chain: &mut Vec<u32>) {
+    pub(super) fn chain_into(&self, request: &CacheRequest, chain: &mut Vec<u32>) {
         chain.clear();
         let mut block = request.tip;
         while block != 0 {
@@ -177,10 +133,6 @@ impl BlockTrace {
     }
 }
 
-fn setup_priority() -> Priority {
-    Priority::new(PRIORITY_SETUP).expect("80 is between 0 and 100")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -189,14 +141,12 @@ mod tests {
     #[test]
     fn requests_are_sorted_by_time_and_chains_start_at_the_root() {
         let workload = generate(&AgentParams::default(), 5, 1).unwrap();
-        let trace = BlockTrace::new(&workload, Some(Duration::from_secs(60)));
+        let trace = BlockTrace::new(&workload, Duration::from_secs(60));
         assert_eq!(trace.requests.len(), workload.request_count());
         assert!(trace.requests.windows(2).all(|pair| pair[0].at_us < pair[1].at_us));
-        assert_eq!(trace.requests.iter().filter(|request| request.is_last).count(), workload.sessions.len());
         let mut chain = Vec::new();
         for request in &trace.requests {
             trace.chain_into(request, &mut chain);
-            assert!(request.setup_blocks > 0 && chain.len() >= request.setup_blocks as usize);
             assert_eq!(chain.last(), Some(&request.tip));
             assert!((0..).zip(&chain).all(|(depth, block)| trace.depths[*block as usize] == depth));
         }

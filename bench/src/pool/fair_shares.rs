@@ -6,8 +6,8 @@ use hearth_proto::{NamespaceId, Retention};
 use hearth_store::model::TierModel;
 use hearth_workload::sessions::agents::{AgentParams, generate};
 
-use super::cache::SimulatedCache;
-use super::lru::Lru;
+use super::ideal::IdealTier;
+use super::sessions::BlockSizes;
 use super::trace::{BlockTrace, CacheRequest};
 
 /// One of this number of sessions belongs to the small tenant, so the tenants have the sizes 10:1.
@@ -16,6 +16,34 @@ const SESSIONS: usize = 220;
 /// Sizes of the cache, in percent of the different blocks. In a smaller cache the active sessions of the large tenant do
 /// not fit, so it floods the cache, and the shares favour the small tenant at the cost of the total.
 const SIZES_PERCENT: [usize; 3] = [5, 10, 20];
+
+/// A cache with blocks of equal size.
+trait SimulatedCache {
+    fn holds(&self, block: u32) -> bool;
+    /// Serves a request: uses the cached blocks, and inserts the others.
+    fn serve(&mut self, request: &CacheRequest, chain: &[u32]);
+}
+
+/// One LRU cache for both tenants.
+struct SharedLru {
+    tier: IdealTier,
+    capacity_blocks: usize,
+}
+
+impl SimulatedCache for SharedLru {
+    fn holds(&self, block: u32) -> bool {
+        self.tier.contains(block)
+    }
+
+    fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
+        let equal_sizes = BlockSizes::default();
+        // The deepest block is used first, so that it is evicted before the start of its chain.
+        for &block in chain.iter().rev() {
+            self.tier.record_use(block, &equal_sizes);
+        }
+        self.tier.evict_down_to(self.capacity_blocks, &equal_sizes);
+    }
+}
 
 /// A tier in which the lowest bit of a block's number is its namespace.
 struct TwoTenants(TierModel);
@@ -61,10 +89,11 @@ fn tenants_of_sizes_ten_to_one_have_the_hit_rate_of_one_lru() {
     let mut loss_max: f64 = 0.0;
     for seed in 1..=2 {
         let workload = generate(&params, SESSIONS, seed).unwrap();
-        let trace = BlockTrace::new(&workload, Some(Duration::from_secs(60)));
+        let trace = BlockTrace::new(&workload, Duration::from_secs(60));
         for size_percent in SIZES_PERCENT {
             let capacity = trace.block_count() * size_percent / 100;
-            let lru_rate = total_hit_percent(&trace, &mut Lru::new(2 * trace.parents.len(), capacity));
+            let mut lru = SharedLru { tier: IdealTier::default(), capacity_blocks: capacity };
+            let lru_rate = total_hit_percent(&trace, &mut lru);
             let rate = total_hit_percent(&trace, &mut TwoTenants(TierModel::new(capacity as u32)));
             println!("seed {seed}, cache {size_percent}%: {rate:.2}%, and {lru_rate:.2}% with LRU");
             loss_max = loss_max.max(lru_rate - rate);
