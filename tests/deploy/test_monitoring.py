@@ -16,20 +16,19 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import msgpack
 import pytest
 import yaml
-import zmq
 
 import hearth
 from hearth.client import AdapterClient
 from hearth_testkit import Node, free_port, running_cluster, until
+from hearth_testkit.kv_events import EventPublisher
 
 ROOT = Path(__file__).resolve().parents[2]
 ALERTS = ROOT / "deploy/alerts.yml"
@@ -169,10 +168,9 @@ class Deployment:
 
     def start_gateway(self) -> None:
         """Starts an engine and its gateway. The test publishes the engine's KV events."""
-        self.events = self.stack.enter_context(zmq.Context.instance().socket(zmq.PUB))
-        self.events.linger, self.batch_numbers, self.hashes = 0, count(), count(1)
-        self.events_port = self.events.bind_to_random_port("tcp://127.0.0.1")
-        self.register("one", self.events_port)
+        self.events = self.stack.enter_context(closing(EventPublisher(dp_rank=0)))
+        self.hashes = count(1)
+        self.register("one", self.events.port)
         self.engine_port, self.gateway = free_port(), f"127.0.0.1:{free_port()}"
         self.start_engine()
         engine = ("--engine", f"one=http://127.0.0.1:{self.engine_port}", "--engine-requests", 1)
@@ -187,14 +185,11 @@ class Deployment:
         engine = {"instance_id": instance, "model_name": model, "block_size": BLOCK_TOKENS}
         call(f"http://{self.nodes[0].http}/register", engine | {"endpoint": f"tcp://127.0.0.1:{port}"})
 
-    def publish(self, event: list[object]) -> None:
-        self.events.send_multipart([b"", next(self.batch_numbers).to_bytes(8), msgpack.packb([time.time(), [event], 0])])
-
     def publish_prompt(self, blocks: int) -> list[int]:
         """Reports that the engine holds a new prompt, and returns its tokens."""
         hashes = [next(self.hashes) for _ in range(blocks)]
         tokens = [number for number in hashes for _ in range(BLOCK_TOKENS)]
-        self.publish(["BlockStored", hashes, None, tokens, BLOCK_TOKENS, None, "GPU"])
+        self.events.publish(["BlockStored", hashes, None, tokens, BLOCK_TOKENS, None, "GPU"])
         return tokens
 
     def start_prometheus(self) -> None:
@@ -358,7 +353,7 @@ def test_an_engine_serves_without_the_store(deployment: Deployment, alerts: Expe
 
 
 def test_placements_count_the_reasons_of_misses(deployment: Deployment) -> None:
-    deployment.register("two", deployment.events_port, "counted")
+    deployment.register("two", deployment.events.port, "counted")
     place, chain = f"http://{deployment.nodes[0].http}/v1/place", {"model": "counted"}
 
     def publish_and_find() -> bool:
@@ -380,7 +375,7 @@ def test_engines_lose_their_prompts_and_flood_the_router(deployment: Deployment,
         alerts.wait_firing()
     deployment.prompt = stored
     call(f"http://{deployment.nodes[0].http}/unregister", {"instance_id": "absent", "model_name": MODEL})
-    deployment.publish(["AllBlocksCleared"])
+    deployment.events.publish(["AllBlocksCleared"])
 
 
 @provokes("HearthCertificateExpiring", "HearthPutConflicts", "HearthPinQuotaNearlyFull", "HearthPutsRefused")

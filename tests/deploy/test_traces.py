@@ -9,18 +9,19 @@ import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
-import zmq
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 import hearth
 from hearth.engine.traces import FailedLoads, traceparent_of
 from hearth_testkit import Node, free_port, until
+from hearth_testkit.kv_events import EventPublisher
 
 PARENT_SPAN = "b7ad6b7169203331"
 BLOCK = b"kv" * 2_048
@@ -179,9 +180,8 @@ def test_gets_and_puts_are_children_of_the_callers_span(start: StartNode, collec
 @pytest.fixture
 def publisher() -> Iterator[str]:
     """The endpoint of a publisher of KV events, which the router needs for each engine."""
-    with zmq.Context() as context, context.socket(zmq.PUB) as events:
-        port = events.bind_to_random_port("tcp://127.0.0.1")
-        yield f"tcp://127.0.0.1:{port}"
+    with closing(EventPublisher()) as events:
+        yield events.endpoint
 
 
 def test_placements_name_their_engine(start: StartNode, collector: CollectorServer, binaries: Path, publisher: str):

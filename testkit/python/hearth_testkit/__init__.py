@@ -1,7 +1,7 @@
 """Support for the tests and benchmarks in Python: nodes, ports and waits. The Makefile puts this package on `PYTHONPATH`.
 
-The modules `cuda` and `tensors` have buffers for tests, and need numpy. The rest needs only the standard library. The wheel
-contains this package, because the benchmarks of `hearth_agents` use its ports.
+The modules `cuda` and `tensors` have buffers for tests, and need numpy. `kv_events` needs pyzmq and msgpack. The rest needs
+only the standard library. The wheel contains this package, because the benchmarks of `hearth_agents` use its ports.
 """
 
 from .nodes import RARE_HEARTBEATS, Node, running_cluster, start_node, until

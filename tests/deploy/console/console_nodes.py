@@ -11,11 +11,9 @@ import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
-import msgpack
-import zmq
-
 from hearth.client import AdapterClient
-from hearth_testkit import Node, free_port, until
+from hearth_testkit import Node, until
+from hearth_testkit.kv_events import EventPublisher
 
 BLOCK_TOKENS = 16
 TIMEOUT_MS = 60_000
@@ -61,11 +59,9 @@ class Engine:
     """A publisher of KV events in the format of vLLM."""
 
     def __init__(self, node: ConsoleNode, name: str, model: str) -> None:
-        self._node, self._model, self._batches = node, model, 0
-        self.socket = zmq.Context.instance().socket(zmq.XPUB)
-        self.socket.setsockopt(zmq.LINGER, 0)
-        endpoint = f"tcp://127.0.0.1:{free_port()}"
-        self.socket.bind(endpoint)
+        self._node, self._model = node, model
+        self.publisher = EventPublisher()
+        endpoint = self.publisher.endpoint
         node.post("register", {"instance_id": name, "model_name": model, "block_size": BLOCK_TOKENS, "endpoint": endpoint})
 
     def store(self, tokens: list[int]) -> None:
@@ -86,8 +82,7 @@ class Engine:
     def _publish(self, event: list, tokens: list[int], *, is_cached: bool) -> None:
         def is_applied() -> bool:
             # Batches are lost until the node has subscribed.
-            self.socket.send_multipart([b"", self._batches.to_bytes(8), msgpack.packb([time.time(), [event], None])])
-            self._batches += 1
+            self.publisher.publish(event)
             time.sleep(0.1)
             placed = self._node.post("v1/place", {"chain": self._chain(tokens), "dry_run": True})
             return (placed["miss"] is None) == is_cached

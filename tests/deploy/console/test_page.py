@@ -29,7 +29,7 @@ def used(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[li
         nodes[1].put(16)
         llama, hostile = Engine(nodes[0], "engine-0", "llama"), Engine(nodes[0], HOSTILE, HOSTILE)
         for engine, session in [(llama, "agent-7"), (hostile, HOSTILE)]:
-            stack.callback(engine.socket.close)
+            stack.callback(engine.publisher.close)
             engine.store(prompt(0, 6))
             engine.store(prompt(5_000, 2))
             engine.evict(prompt(5_000, 2))
@@ -234,7 +234,7 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
 
     first.run("policy", "set", "--replicas", "3", "--transfer-rate", "1KiB")
     expect(transfers).to_contain_text(re.compile(r"\d+ replicas \(.*\) left to copy"))
-    Engine(first, "engine-0", "llama").socket.close()
+    Engine(first, "engine-0", "llama").publisher.close()
     expect(page.locator("#first-steps")).to_be_hidden()
     third.kill()
     for text in ["Nodes are downnode-3 (node 3)", "hearth node remove ID --force", "Too few nodes", "engine engine-0"]:
