@@ -9,7 +9,7 @@ use hearth_cluster::{DataDir, IdentityError, StartError, check_metadata_format};
 use hearth_store::{OpenError, Store};
 
 use crate::config::Config;
-use crate::pool::purge::DISK_TIER_FOLDER;
+use crate::purge::DISK_TIER_FOLDER;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -9,12 +9,12 @@
 //! | `grpc` | metadata services: lookups, claims, pins, administration |
 //! | `http` | health, the export of metrics, and the web console |
 //! | `telemetry` | metrics, and the log event and the span of each request |
-//! | `peers` | connections to the block services of other nodes |
-//! | `pool` | the connection of `hearth-pool` to Raft, gRPC and the fabric |
+//! | `nics` | the node's RDMA devices |
+//! | `purge` | purges, maximum ages and the erasure of removed blocks |
 //! | `status` | the numbers of the whole cluster, for `hearth status` and the console |
 //!
 //! The router of a node is the crate `hearth-router-service`. The HTTP server, the log and the merging of settings are
-//! in `hearth-daemon`.
+//! in `hearth-daemon`. The crate `hearth-pool-service` connects the pool to Raft, gRPC and the fabric.
 //!
 //! # Example
 //!
@@ -50,9 +50,9 @@ pub mod findings;
 pub mod formats;
 mod grpc;
 mod http;
+mod nics;
 mod node;
-mod peers;
-mod pool;
+mod purge;
 pub mod status;
 mod telemetry;
 

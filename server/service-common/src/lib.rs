@@ -8,9 +8,11 @@ pub mod grpc;
 mod memory_budget;
 pub mod metrics;
 pub mod peers;
+mod progress_rate;
 mod restart;
 pub mod zmtp;
 
 pub use blocking_work::run_blocking;
 pub use memory_budget::{BudgetPermit, MemoryBudget, receive_bytes_max};
+pub use progress_rate::ProgressRate;
 pub use restart::restart_after_panics;

@@ -11,7 +11,7 @@ const SAMPLES_MAX: usize = 2 * WINDOW.as_secs() as usize + 1;
 
 /// The remaining bytes of a long task, measured over the last minute.
 #[derive(Debug, Default)]
-pub(super) struct ProgressRate(VecDeque<Sample>);
+pub struct ProgressRate(VecDeque<Sample>);
 
 #[derive(Debug)]
 struct Sample {
@@ -21,7 +21,7 @@ struct Sample {
 
 impl ProgressRate {
     /// Adds a measurement, and drops those that are outside the window or beyond the limit.
-    pub(super) fn record(&mut self, remaining_bytes: u64, now: Instant) {
+    pub fn record(&mut self, remaining_bytes: u64, now: Instant) {
         while let Some(oldest) = self.0.front() {
             let is_in_window = now.saturating_duration_since(oldest.taken_at) <= WINDOW;
             if is_in_window && self.0.len() < SAMPLES_MAX {
@@ -33,7 +33,7 @@ impl ProgressRate {
     }
 
     /// Returns the remaining time at the rate of the last minute, or 0 if there is no rate.
-    pub(super) fn eta_seconds(&self) -> u64 {
+    pub fn eta_seconds(&self) -> u64 {
         let Some(oldest) = self.0.front() else { return 0 };
         let Some(latest) = self.0.back() else { return 0 };
         let done_bytes = oldest.remaining_bytes.saturating_sub(latest.remaining_bytes);

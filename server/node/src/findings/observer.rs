@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use hearth_cluster::Cluster;
+use hearth_pool_service::{Pool, ReplicationCounters};
 use hearth_proto::{NodeId, v1};
 use hearth_router_service::Routing;
 use hearth_store::{Store, StoreStats};
@@ -19,8 +20,7 @@ use super::displacement::DisplacementHistory;
 use super::engines;
 use super::rules::{ClusterFacts, EventCounts, NodeFacts};
 use super::wear::{DriveWear, WriteHistory, WriteSample};
-use crate::peers::Nics;
-use crate::pool::{Pool, ReplicationCounters};
+use crate::nics::Nics;
 use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, refused_puts};
 use crate::telemetry::usage::{NodeUsage, namespace_names};
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Freshness, LookupResult, Member, ReadError, ReplicaLocation};
+use hearth_pool_service::Pool;
 use hearth_proto::limits::{DIRECTORY_GROUPS_MAX, LOOKUP_BLOCKS_MAX};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
@@ -17,8 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use crate::findings::NodeObserver;
-use crate::pool::Pool;
-use crate::pool::purge::Purger;
+use crate::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.

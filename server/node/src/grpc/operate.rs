@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use hearth_cluster::{Cluster, OperateError, ProposeError};
+use hearth_pool_service::drain::{BlockTotals, HandoffCheck, ProgressTracker};
 use hearth_proto::v1::operate_server::Operate;
 use hearth_proto::{NamespaceId, NodeId, v1};
 use hearth_service_common::grpc::request::{deadline_of, namespace_of, refresh_deadline_of};
@@ -10,7 +11,6 @@ use hearth_service_common::grpc::status::{self, malformed, refused};
 use tonic::{Request, Response, Status};
 
 use super::auth::tenant_of;
-use crate::pool::drain::{BlockTotals, HandoffCheck, ProgressTracker};
 
 /// Changes are committed by the control group. Lists come from this node's copy of its state.
 pub(crate) struct OperateService {

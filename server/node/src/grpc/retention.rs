@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_pool::{FetchRequest, PrefetchTarget};
+use hearth_pool_service::Pool;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, FETCH_BLOCKS_MAX};
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, NodeId, v1};
@@ -16,7 +17,6 @@ use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
 use super::directory::trace_of;
-use crate::pool::Pool;
 
 /// Commits pins by Raft. The store of each node receives them when the node
 /// applies the log entry.

@@ -6,13 +6,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
+use hearth_pool_service::{Pool, ReplicationCounters};
 use hearth_service_common::MemoryBudget;
 use hearth_store::Store;
 use metrics::gauge;
 use parking_lot::Mutex;
 
 use crate::findings::NodeObserver;
-use crate::pool::{Pool, ReplicationCounters};
 use crate::telemetry::metrics::{NodeMetrics, lookups, namespaces};
 
 /// Time between two checks for faults, and thus the precision of their timestamps.

@@ -19,6 +19,7 @@ use hearth_fabric::{
     HostPorts, ListenError, RdmaClass, RdmaDevices, RdmaListener, TransferMemory, VerbsError,
     limit_rdma_addresses,
 };
+use hearth_pool_service::CopyDevices;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
@@ -33,8 +34,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 /// The RDMA devices that a node uses now.
 pub(crate) struct Nics {
     /// The arena, as other nodes read copies from it. Its registrations are apart from the listener's (docs/internals/fabric.md).
-    pub(crate) memory_for_copies: TransferMemory,
-    pub(crate) class: RdmaClass,
+    memory_for_copies: TransferMemory,
+    class: RdmaClass,
     config: Config,
     data_port: u16,
     arena: Range<usize>,
@@ -126,12 +127,6 @@ impl Nics {
     /// Returns the comma-separated addresses at which clients reach the node.
     pub(crate) fn advertised(&self) -> String {
         self.result.lock().addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
-    }
-
-    /// Returns the devices that can send copies to other nodes.
-    pub(crate) fn devices_for_copies(&self) -> RdmaDevices {
-        let addresses = self.result.lock().addresses_for_copies.clone();
-        if addresses.is_empty() { RdmaDevices::Off } else { RdmaDevices::Addresses(addresses) }
     }
 
     /// Returns why devices are unused, each with its fix.
@@ -272,6 +267,22 @@ impl Nics {
             tracing::info!(devices = devices.collect::<Vec<_>>().join(","), "serves blocks over RDMA");
         }
         *old = new;
+    }
+}
+
+impl CopyDevices for Nics {
+    /// Returns the devices that can send copies to other nodes.
+    fn devices_for_copies(&self) -> RdmaDevices {
+        let addresses = self.result.lock().addresses_for_copies.clone();
+        if addresses.is_empty() { RdmaDevices::Off } else { RdmaDevices::Addresses(addresses) }
+    }
+
+    fn memory_for_copies(&self) -> TransferMemory {
+        self.memory_for_copies.clone()
+    }
+
+    fn class(&self) -> RdmaClass {
+        self.class
     }
 }
 

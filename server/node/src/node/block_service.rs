@@ -12,6 +12,8 @@ use hearth_fabric::{
     RequestSummary, TierBits, TransportKind,
 };
 use hearth_pool::{IncomingCopy, RetainOutcome};
+use hearth_pool_service::Pool;
+use hearth_pool_service::drain::PutAdmission;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
 use hearth_proto::{AckLevel, BlockId, BlockKey, BlockKind, Incarnation, NamespaceId, Retention, Tier, v1};
 use hearth_service_common::metrics::latency::LatencyTimer;
@@ -24,9 +26,7 @@ use hearth_tls::Tls;
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
-use crate::pool::Pool;
-use crate::pool::drain::PutAdmission;
-use crate::pool::purge::{Purger, PutSender};
+use crate::purge::{Purger, PutSender};
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 

@@ -7,6 +7,8 @@ use axum::middleware;
 use hearth_cluster::{Cluster, Member};
 use hearth_daemon::http::{HttpServer, ServedProtocol};
 use hearth_fabric::{AcceptGuard, TransportKind};
+use hearth_pool_service::drain::{HandoffCheck, ProgressTracker};
+use hearth_pool_service::{DataPortProbe, PoolHints, PoolService};
 use hearth_proto::limits::{CONNECTIONS_MAX, SEED_CALL_VALID};
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
@@ -28,9 +30,6 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, CallPermits, is_node_call, log_commands, take_turns};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
-use crate::peers::DataPortProbe;
-use crate::pool::drain::{HandoffCheck, ProgressTracker};
-use crate::pool::{PoolHints, PoolService};
 use crate::telemetry::metrics::transfers::TransferMetrics;
 use crate::telemetry::trace_calls;
 

@@ -10,13 +10,13 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, PinTarget};
+use hearth_pool_service::Pool;
 use hearth_proto::router_nodes::EvictionRecord;
 use hearth_proto::{BlockDelta, BlockId, RemoteDurability, Tier, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 use parking_lot::Mutex;
 
-use crate::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
 
 /// Interval at which an idle node checks whether its disks have begun or ceased to hang.

@@ -4,6 +4,7 @@
 //! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
+mod expiry;
 mod files;
 mod removal;
 
@@ -22,10 +23,10 @@ use hearth_store::{EraseError, Scrub, Store};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+use self::expiry::{Expiry, rest_after};
 pub(crate) use self::files::read_mark;
 use self::files::{EpochlessFile, ErasedFile, PurgeMark, StoredMark, record_node, write_json};
 use self::removal::NodeRemoval;
-use super::expiry::{Expiry, rest_after};
 
 /// The folder of the disk tier within the data folder.
 pub(crate) const DISK_TIER_FOLDER: &str = "blocks";

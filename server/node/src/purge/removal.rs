@@ -9,11 +9,11 @@ use std::time::Instant;
 
 use hearth_cluster::ProposeError;
 use hearth_proto::Tier;
+use hearth_service_common::ProgressRate;
 use parking_lot::Mutex;
 
 use super::files::ErasedFile;
 use super::{POLL_INTERVAL, PurgeTask, Purger, REPORT_TIMEOUT, RETRY_DELAY};
-use crate::pool::rate::ProgressRate;
 
 /// The progress of the erasure that follows the removal of this node.
 pub(super) struct NodeRemoval {

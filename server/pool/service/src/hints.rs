@@ -12,8 +12,9 @@ use hearth_store::LocalTier;
 use super::Pool;
 
 /// Passes hints to the nodes that store their blocks, which may include this one.
-pub(crate) struct PoolHints {
-    pub(crate) pool: Arc<Pool>,
+pub struct PoolHints {
+    /// The pool of the local node.
+    pub pool: Arc<Pool>,
 }
 
 impl HintTarget for PoolHints {

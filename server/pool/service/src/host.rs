@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::peers::{BlockPeers, Nics};
+use crate::peers::{BlockPeers, CopyDevices};
 
 /// Time limit of one request for copies of popular blocks. It is longer than [`PEER_CALL_TIMEOUT`], because the answer waits
 /// for the transfers. The next lookups request the rest.
@@ -33,7 +33,7 @@ const _: () = assert!(
 );
 
 /// The [`Host`] of `hearthd`.
-pub(crate) struct ClusterHost {
+pub struct ClusterHost {
     cluster: Cluster,
     /// The one pool of connections for all transfers.
     peers: BlockPeers,
@@ -42,11 +42,13 @@ pub(crate) struct ClusterHost {
 }
 
 impl ClusterHost {
-    pub(crate) fn new(cluster: Cluster, nics: Option<Arc<Nics>>) -> Self {
+    /// Creates the host without opening a connection. Without `nics`, all copies use TCP.
+    pub fn new(cluster: Cluster, nics: Option<Arc<dyn CopyDevices>>) -> Self {
         Self { cluster, peers: BlockPeers::new(nics), channels: Mutex::default() }
     }
 
-    pub(crate) fn cluster(&self) -> &Cluster {
+    /// Returns the handle of the local cluster member.
+    pub fn cluster(&self) -> &Cluster {
         &self.cluster
     }
 

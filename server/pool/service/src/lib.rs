@@ -1,24 +1,23 @@
-//! The node's part in the pool of all stores, and the operations that change what the cluster holds.
+//! The node's part in the pool of all stores.
 //!
 //! [`hearth_pool`] has the transfers, repairs and ranks. `host` gives it Raft, gRPC and the fabric, and `service`
 //! passes the calls of other nodes to it, as `hints` does with those of the router. `drain` tracks the progress of drains,
-//! and `purge` carries out purges.
+//! and `peers` has the connections to the block services of other nodes.
 
-pub(crate) mod drain;
-mod expiry;
+pub mod drain;
 mod hints;
 mod host;
 mod metrics;
-pub(crate) mod purge;
-mod rate;
+mod peers;
 mod service;
 
-pub(crate) use hearth_pool::ReplicationCounters;
+pub use hearth_pool::ReplicationCounters;
 
-pub(crate) use self::hints::PoolHints;
-pub(crate) use self::host::ClusterHost;
-pub(crate) use self::metrics::{describe_pool_metrics, refresh_pool_metrics};
-pub(crate) use self::service::PoolService;
+pub use self::hints::PoolHints;
+pub use self::host::ClusterHost;
+pub use self::metrics::{describe_pool_metrics, refresh_pool_metrics};
+pub use self::peers::{CopyDevices, DataPortProbe};
+pub use self::service::PoolService;
 
 /// The pool of this node.
-pub(crate) type Pool = hearth_pool::PoolNode<ClusterHost>;
+pub type Pool = hearth_pool::PoolNode<ClusterHost>;

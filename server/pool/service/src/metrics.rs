@@ -8,7 +8,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 use super::Pool;
 
 /// Copies the figures into the exporter.
-pub(crate) fn refresh_pool_metrics(pool: &Pool) {
+pub fn refresh_pool_metrics(pool: &Pool) {
     let status = pool.usage.status();
     counter!("hearth_pool_moved_bytes_total").absolute(status.moved_bytes);
     counter!("hearth_pool_overflow_bytes_total").absolute(pool.usage.overflow_bytes());
@@ -33,7 +33,7 @@ pub(crate) fn refresh_pool_metrics(pool: &Pool) {
 }
 
 /// Registers the descriptions of the metrics.
-pub(crate) fn describe_pool_metrics() {
+pub fn describe_pool_metrics() {
     describe_counter!(
         "hearth_pool_moved_bytes_total",
         "Payload bytes that this node moved to other nodes to free space"

@@ -15,10 +15,11 @@ use super::Pool;
 const REPORT_ENTRIES_MAX: usize = 1_024;
 
 /// The gRPC service of a node's pool.
-pub(crate) struct PoolService {
-    pub(crate) pool: Arc<Pool>,
+pub struct PoolService {
+    /// The pool of the local node.
+    pub pool: Arc<Pool>,
     /// The threads that transfer blocks.
-    pub(crate) data_threads: Handle,
+    pub data_threads: Handle,
 }
 
 impl PoolService {

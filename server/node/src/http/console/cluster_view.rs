@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::Cluster;
+use hearth_pool_service::drain::ProgressTracker;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::router::ServedModel;
 use hearth_proto::v1::admin_client::AdminClient;
@@ -24,7 +25,6 @@ use tonic::transport::Channel;
 
 use super::status_relay::{REPORTED_NAMESPACES_MAX, ReportedStatuses};
 use crate::grpc::DirectoryService;
-use crate::pool::drain::ProgressTracker;
 use crate::status::{ClusterStatus, NodeStatus, capacity_tier};
 
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait

@@ -11,11 +11,11 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::services::serve_grpc;
-use super::{NodeError, listener_failed};
 use crate::callers::AccessControl;
 use crate::config::Config;
 use crate::http::NodeHealth;
+use crate::node::services::serve_grpc;
+use crate::node::{NodeError, listener_failed};
 
 /// How long other nodes may take to close their connections before this one serves as a member. It is short, because
 /// the start waits for it.

@@ -6,11 +6,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::BlockStatus;
+use hearth_pool_service::ReplicationCounters;
 use hearth_store::StoreStats;
 use metrics::gauge;
 
 use super::transfers::{GET_MISSES, PUT_CONFLICTS, refused_puts};
-use crate::pool::ReplicationCounters;
 
 /// The faults that a node has observed since its start.
 #[derive(Default)]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hearth_cluster::Cluster;
+use hearth_pool_service::{Pool, ReplicationCounters, describe_pool_metrics, refresh_pool_metrics};
 use hearth_proto::GroupId;
 use hearth_proto::v1::NodeState;
 use hearth_service_common::MemoryBudget;
@@ -21,7 +22,6 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
 use self::faults::FaultHistory;
-use crate::pool::{Pool, ReplicationCounters, describe_pool_metrics, refresh_pool_metrics};
 
 /// Sources of the exported metrics.
 pub(crate) struct NodeMetrics {

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 /// Gate through which every put to the store of this node passes.
 #[derive(Clone)]
-pub(crate) struct PutAdmission {
+pub struct PutAdmission {
     cluster: Cluster,
     /// Every put holds a read lock for its duration. Closing the gate takes the write lock, and so waits for
     /// the puts in flight.
@@ -17,19 +17,20 @@ pub(crate) struct PutAdmission {
 }
 
 /// Permit of a put in flight.
-pub(crate) struct AdmittedPut {
+pub struct AdmittedPut {
     _guard: OwnedRwLockReadGuard<bool>,
 }
 
 impl PutAdmission {
-    pub(crate) fn new(cluster: Cluster) -> Self {
+    /// Creates an open gate.
+    pub fn new(cluster: Cluster) -> Self {
         Self { cluster, is_open: Arc::new(RwLock::new(true)) }
     }
 
     /// Returns the permit that a put holds until it ends, without waiting. Returns `None` while new blocks are refused:
     /// after [`Self::refresh`] has closed the gate for a drain, or while the cluster is suspended. If the drain has been
     /// cancelled since, this reopens the gate.
-    pub(crate) fn admit(&self) -> Option<AdmittedPut> {
+    pub fn admit(&self) -> Option<AdmittedPut> {
         if self.cluster.suspension().is_some() {
             return None;
         }
@@ -54,7 +55,7 @@ impl PutAdmission {
     /// admitted puts have ended.
     ///
     /// *Cancel safety*: the gate is unchanged.
-    pub(crate) async fn refresh(&self) {
+    pub async fn refresh(&self) {
         let was_open = *self.is_open.read().await;
         if !was_open || !self.should_refuse_puts() {
             return;

@@ -19,21 +19,28 @@ const BATCH_BLOCKS: usize = 65_536;
 
 /// Compares the blocks of a node with the directory.
 #[derive(Clone)]
-pub(crate) struct HandoffCheck {
-    pub(crate) cluster: Cluster,
-    pub(crate) store: Store,
-    pub(crate) admission: PutAdmission,
+pub struct HandoffCheck {
+    /// The local cluster member, which reads the directory.
+    pub cluster: Cluster,
+    /// The store of the local node.
+    pub store: Store,
+    /// The gate that the check closes on a draining node.
+    pub admission: PutAdmission,
 }
 
 /// Reason why the blocks of a node could not be compared.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HandoffError {
+pub enum HandoffError {
+    /// The directory could not be read.
     #[error(transparent)]
     Read(#[from] ReadError),
+    /// The task that scans the store panicked or was cancelled.
     #[error("the scan of the node's blocks failed: {0}")]
     Failed(#[from] tokio::task::JoinError),
+    /// Puts were still in flight at the deadline.
     #[error("the node is still storing new blocks")]
     Busy,
+    /// The call to the other node failed for this reason.
     #[error("the node does not answer: {0}")]
     NoAnswer(String),
 }
@@ -44,7 +51,7 @@ impl HandoffCheck {
     ///
     /// # Errors
     /// [`HandoffError`], at the deadline at the latest.
-    pub(crate) async fn count_unreported(
+    pub async fn count_unreported(
         &self,
         node: &v1::Node,
         deadline: Instant,
@@ -78,7 +85,7 @@ impl HandoffCheck {
     ///
     /// # Errors
     /// [`HandoffError`], at the deadline at the latest.
-    pub(crate) async fn count_unreported_here(&self, deadline: Instant) -> Result<BlockTotals, HandoffError> {
+    pub async fn count_unreported_here(&self, deadline: Instant) -> Result<BlockTotals, HandoffError> {
         // After the refresh, the node knows whether it is draining, and which of its reports are in the directory.
         self.cluster.refresh(deadline).await?;
         let puts_ended = tokio::time::timeout_at(deadline.into(), self.admission.refresh()).await;

@@ -1,20 +1,22 @@
 //! Drain of a node before its removal: refusal of new blocks, check for unreported blocks, and progress.
 //!
-//! The blocks themselves are copied by [`crate::pool`], like all others.
+//! The blocks themselves are copied by [`hearth_pool`], like all others.
 
 mod admission;
 mod handoff;
 mod progress;
 
-pub(crate) use self::admission::PutAdmission;
-pub(crate) use self::handoff::HandoffCheck;
-pub(crate) use self::progress::ProgressTracker;
+pub use self::admission::{AdmittedPut, PutAdmission};
+pub use self::handoff::{HandoffCheck, HandoffError};
+pub use self::progress::{ProgressError, ProgressTracker};
 
 /// Number and size of blocks.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BlockTotals {
-    pub(crate) blocks: u64,
-    pub(crate) bytes: u64,
+pub struct BlockTotals {
+    /// The number of blocks.
+    pub blocks: u64,
+    /// The sum of their payload lengths.
+    pub bytes: u64,
 }
 
 impl BlockTotals {

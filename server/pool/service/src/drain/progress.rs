@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::{NodeId, v1};
+use hearth_service_common::ProgressRate;
 use rustc_hash::FxHashMap;
 
 use super::BlockTotals;
 use super::handoff::HandoffCheck;
-use crate::pool::ReplicationCounters;
-use crate::pool::rate::ProgressRate;
+use crate::ReplicationCounters;
 
 /// Time for which a result is reused, because each one requires a scan of the directory.
 const CACHE_LIFETIME: Duration = Duration::from_millis(500);
@@ -19,7 +19,7 @@ const CACHE_LIFETIME: Duration = Duration::from_millis(500);
 /// Computes the progress of drains and repairs. Each result requires a scan of the directory, so it is
 /// cached for a short time, and only one scan runs at a time.
 #[derive(Clone)]
-pub(crate) struct ProgressTracker {
+pub struct ProgressTracker {
     inner: Arc<ProgressInner>,
 }
 
@@ -56,7 +56,7 @@ struct DirectoryTotals {
 
 /// Reason why the progress is unknown.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProgressError {
+pub enum ProgressError {
     /// The directory could not be refreshed.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -69,7 +69,8 @@ pub(crate) enum ProgressError {
 }
 
 impl ProgressTracker {
-    pub(crate) fn new(handoff: HandoffCheck, counters: Arc<ReplicationCounters>) -> Self {
+    /// Creates a tracker that has not scanned the directory yet.
+    pub fn new(handoff: HandoffCheck, counters: Arc<ReplicationCounters>) -> Self {
         let cluster = handoff.cluster.clone();
         let inner = ProgressInner { cluster, handoff, counters, cache: tokio::sync::Mutex::default() };
         Self { inner: Arc::new(inner) }
@@ -82,11 +83,7 @@ impl ProgressTracker {
     /// # Errors
     /// [`ProgressError`] if the directory cannot be refreshed in time, or if the node does not answer. The
     /// caller must not assume that no block remains.
-    pub(crate) async fn remaining_blocks(
-        &self,
-        node: NodeId,
-        deadline: Instant,
-    ) -> Result<u64, ProgressError> {
+    pub async fn remaining_blocks(&self, node: NodeId, deadline: Instant) -> Result<u64, ProgressError> {
         self.inner.cluster.refresh(deadline).await?;
         let mut draining = Vec::new();
         if let Some(listed) = self.inner.cluster.nodes().into_iter().find(|listed| listed.node_id == node.0) {
@@ -109,14 +106,11 @@ impl ProgressTracker {
 
     /// Returns the remaining blocks and the estimated time of each drain, and the missing replicas of the cluster. The
     /// directory is refreshed first if that is possible before the deadline. A scan that is younger than
-    /// [`CACHE_LIFETIME`] is reused.
+    /// `CACHE_LIFETIME` is reused.
     ///
     /// # Errors
     /// [`ProgressError`]. The caller must not assume that no block remains.
-    pub(crate) async fn report(
-        &self,
-        refresh_deadline: Instant,
-    ) -> Result<v1::ReadProgressResponse, ProgressError> {
+    pub async fn report(&self, refresh_deadline: Instant) -> Result<v1::ReadProgressResponse, ProgressError> {
         // Without a leader the directory does not change, so its current state is good enough.
         self.inner.cluster.refresh(refresh_deadline).await.ok();
         let Ok(mut cache) = tokio::time::timeout_at(refresh_deadline.into(), self.inner.cache.lock()).await

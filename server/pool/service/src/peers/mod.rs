@@ -1,10 +1,9 @@
-//! Connections to the block services of other nodes, and the RDMA devices of this one.
+//! Connections to the block services of other nodes.
 //!
 //! Every node is reached by TCP, over as many connections as the bytes in flight need.
 //! Copies use RDMA instead if both nodes have it, over two devices in turns.
 //! Each peer has another pair, so that a node uses all its devices. A *rail* is the connection over one pair of devices.
 
-mod nics;
 mod probe;
 
 use std::hash::{BuildHasher, RandomState};
@@ -13,16 +12,15 @@ use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionLease, ConnectionOptions, RdmaRoute, SharedPool, TransferSpec,
-    Transport, TransportKind,
+    ConnectError, Connection, ConnectionLease, ConnectionOptions, RdmaClass, RdmaDevices, RdmaRoute,
+    SharedPool, TransferMemory, TransferSpec, Transport, TransportKind,
 };
 use hearth_proto::limits::{PEER_CALL_TIMEOUT, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
-pub(crate) use self::nics::Nics;
-pub(crate) use self::probe::DataPortProbe;
+pub use self::probe::DataPortProbe;
 
 /// Limit of TCP connections to one node. Public clouds give one connection about a tenth of a host's link, and the copies
 /// for all ranks of another host share these connections.
@@ -40,10 +38,22 @@ const RAIL_CONNECT_TIMEOUT: Duration = Duration::from_millis(RDMA_CONNECT_MS_MAX
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
 const PEERS_MAX: usize = 128;
 
+/// The RDMA devices through which the local node sends copies. The node owns them, and they may change while it runs.
+pub trait CopyDevices: Send + Sync {
+    /// Returns the devices that can send copies to other nodes now.
+    fn devices_for_copies(&self) -> RdmaDevices;
+
+    /// Returns the registered memory from which other nodes read the copies.
+    fn memory_for_copies(&self) -> TransferMemory;
+
+    /// Returns the traffic class and the service level for RDMA connections.
+    fn class(&self) -> RdmaClass;
+}
+
 /// The other nodes to which this node has sent blocks or requests.
 pub(crate) struct BlockPeers {
     peers: Mutex<FxHashMap<NodeId, Arc<BlockPeer>>>,
-    nics: Option<Arc<Nics>>,
+    nics: Option<Arc<dyn CopyDevices>>,
 }
 
 /// Another node at its current address.
@@ -53,7 +63,7 @@ pub(crate) struct BlockPeer {
     tcp: SharedPool,
     /// Held while the first TCP connection is opened, so that concurrent copies open only one.
     connecting: tokio::sync::Mutex<()>,
-    nics: Option<Arc<Nics>>,
+    nics: Option<Arc<dyn CopyDevices>>,
     /// A random number that selects the devices for this peer.
     spread: usize,
     rails: Mutex<PeerRails>,
@@ -78,7 +88,7 @@ struct Rail {
 }
 
 impl BlockPeers {
-    pub(crate) fn new(nics: Option<Arc<Nics>>) -> Self {
+    pub(crate) fn new(nics: Option<Arc<dyn CopyDevices>>) -> Self {
         Self { peers: Mutex::default(), nics }
     }
 
@@ -112,7 +122,7 @@ impl BlockPeers {
 }
 
 impl BlockPeer {
-    fn new(node: NodeId, address: &str, nics: Option<Arc<Nics>>) -> Self {
+    fn new(node: NodeId, address: &str, nics: Option<Arc<dyn CopyDevices>>) -> Self {
         Self {
             node,
             address: address.to_owned(),
@@ -195,11 +205,11 @@ impl BlockPeer {
 
     /// Tries the RDMA routes to this peer in their order of preference until enough of them are connected, and closes the
     /// connections on all other routes. Then sets the time of the next attempt.
-    async fn connect_rails(self: Arc<Self>, nics: Arc<Nics>, cluster: Cluster) {
+    async fn connect_rails(self: Arc<Self>, nics: Arc<dyn CopyDevices>, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
-            memory: nics.memory_for_copies.clone(),
-            rdma_class: nics.class,
+            memory: nics.memory_for_copies(),
+            rdma_class: nics.class(),
             ..connection_options(&cluster)
         };
         drop(cluster);

@@ -10,7 +10,7 @@ use hearth_proto::{BlockKey, NodeId, v1};
 use super::{connect_tcp, connection_options};
 
 /// Asks for blocks that do not exist. Only the request is large, so each node tests one direction of a link.
-pub(crate) struct DataPortProbe(pub(crate) Cluster);
+pub struct DataPortProbe(pub Cluster);
 
 impl PortProtocol for DataPortProbe {
     type Connection = Connection;
