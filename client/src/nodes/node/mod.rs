@@ -1,23 +1,21 @@
 //! The client's state for one node: control channel, block connections and health.
 
+mod control_peer;
+mod rdma_connections;
+
 use std::collections::HashSet;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Once};
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionLease, ConnectionOptions, Locality, RdmaDevices, RdmaRoute,
-    RdmaRoutes, SharedPool, TransferSpec, Transport, TransportEndpoint, TransportKind, VerbsError,
-    socket_path,
+    ConnectError, Connection, ConnectionLease, ConnectionOptions, Locality, SharedPool, TransferSpec,
+    Transport, TransportEndpoint, TransportKind, socket_path,
 };
-use hearth_proto::limits::{
-    CALL_DEADLINE_MS_DEFAULT, KEEP_ALIVE_INTERVAL, KEEP_ALIVE_TIMEOUT, RDMA_CONNECT_MS_MAX,
-};
+use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
 use hearth_proto::{BlockKey, ClusterLabel, NodeId};
-use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tonic::transport::Channel;
 
 use super::rdma::Rails;
 use super::service_health::ServiceHealth;
@@ -26,6 +24,8 @@ use crate::config::{CONNECT_TIMEOUT, ClientConfig};
 use crate::health::{
     CallOutcome, FailureCause, LateBlock, LateBlocks, NodeFailure, NodeLabel, NodeService, had_time_to_answer,
 };
+pub(crate) use control_peer::ControlPeer;
+pub(crate) use rdma_connections::rdma_routes;
 
 /// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,34 +35,11 @@ const TCP_CONNECTIONS_MAX: usize = 4;
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
 /// a queue pair and half a MiB of locked memory at both ends, but its replacement delays a call.
 const RDMA_IDLE_FACTOR: u32 = 10;
-/// A call waits for a new RDMA connection for at most its remaining time divided by this.
-const RDMA_WAIT_DIVISOR: u32 = 20;
 
 const _: () = assert!(
     CONNECT_TIMEOUT.as_millis() < CALL_DEADLINE_MS_DEFAULT as u128,
     "a call must have time left for another node"
 );
-
-/// The gRPC services at one address.
-pub(crate) struct ControlPeer {
-    pub(crate) address: String,
-    pub(crate) channel: Channel,
-    pub(crate) health: ServiceHealth,
-}
-
-impl ControlPeer {
-    /// Creates a channel that connects on first use; `None` if the address is malformed.
-    pub(crate) fn new(address: &str, tls: Option<&Tls>) -> Option<Self> {
-        let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
-        let endpoint = endpoint
-            .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
-        let channel = hearth_tls::connect_grpc_lazy(&endpoint, tls);
-        let health = ServiceHealth::new(NodeService::Control, address);
-        Some(Self { address: address.to_owned(), channel, health })
-    }
-}
 
 /// The transports through which a client has connected to one cluster. Each is logged once, for the first node.
 #[derive(Default)]
@@ -419,127 +396,6 @@ impl DataPeer {
         });
     }
 
-    /// Opens, in the background, the RDMA connections to this node that are missing. Each *rail* is one route: a pair of a
-    /// local device and a device of the node. Calls in flight on TCP finish there.
-    fn connect_rdma(self: &Arc<Self>, config: &ClientConfig) {
-        if config.rdma == RdmaDevices::Off || !self.rails.lock().has_addresses() {
-            return;
-        }
-        let now = Instant::now();
-        let gpus = config.memory.gpu_localities();
-        let is_local = self.uses_shm();
-        // From a node on this host, RDMA carries only loads into GPUs. All else uses shared memory (docs/internals/fabric.md).
-        if is_local && gpus.is_empty() {
-            return;
-        }
-
-        self.refresh_rdma_routes(config, &gpus, is_local, now);
-
-        let connections = self.connections.lock();
-        let due_routes = self.rails.lock().begin_connecting(now, |route| connections.has_rail(route));
-        drop(connections);
-        for route in due_routes {
-            let peer = Arc::clone(self);
-            let options = ConnectionOptions { is_loopback: is_local, ..connection_options(config) };
-            let idle_timeout = config.idle_timeout * RDMA_IDLE_FACTOR;
-            tokio::spawn(async move {
-                let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
-                let connected = Connection::rdma(&route.to, route.from, options, deadline).await;
-                peer.finish_rdma_attempt(&route, connected, idle_timeout);
-            });
-        }
-    }
-
-    /// Chooses the RDMA routes again if they are old, or if the node's addresses or the number of `gpus` have changed, and
-    /// closes the connections that are no longer needed. `is_local` is true for a node on this host.
-    fn refresh_rdma_routes(&self, config: &ClientConfig, gpus: &[Locality], is_local: bool, now: Instant) {
-        let mut rails = self.rails.lock();
-        rails.set_local(is_local);
-        let has_new_routes = rails.refresh(now, gpus.len(), |addresses| {
-            if is_local {
-                config.rdma.loopback_routes(addresses, gpus)
-            } else {
-                rdma_routes(config, addresses)
-            }
-        });
-        drop(rails);
-
-        if has_new_routes {
-            self.close_spare_rails();
-        }
-    }
-
-    /// Handles the end of an attempt to connect over an RDMA route. A new connection joins the pool, and a failure pauses
-    /// the route. In both cases, the calls that wait for the attempt are woken.
-    fn finish_rdma_attempt(
-        self: &Arc<Self>,
-        route: &RdmaRoute,
-        connected: Result<Connection, ConnectError>,
-        idle_timeout: Duration,
-    ) {
-        let mut has_succeeded = false;
-        if let Err(ConnectError::NoRdma(error)) = &connected
-            && error.is_absence()
-        {
-            warn_of_unusable_rdma(error);
-        } else {
-            match self.check_node(connected) {
-                Ok(connection) => {
-                    self.log_first_use(&connection);
-                    self.connections.add_rdma(connection, route.clone(), idle_timeout);
-                    has_succeeded = true;
-                }
-                Err(cause) => self.warn_of_failed_route(route, &cause),
-            }
-        }
-
-        self.rails.lock().finish_connecting(route, has_succeeded, Instant::now());
-        self.close_spare_rails();
-        self.rdma_attempt_ended.notify_waiters();
-    }
-
-    /// Logs the first failure to connect to this node by RDMA.
-    fn warn_of_failed_route(&self, route: &RdmaRoute, cause: &FailureCause) {
-        let consequence_and_fix = if self.uses_shm() {
-            "CPUs copy its blocks to the GPU; check the link of the device (`rdma link`)"
-        } else {
-            "blocks use another device, or TCP if none works; check the links of both devices (`rdma link`), or select \
-             devices with HEARTH_RDMA"
-        };
-        self.rdma_warning.call_once(|| {
-            let node = self.health.describe();
-            tracing::warn!("cannot connect by RDMA {route} of {node}: {cause}; {consequence_and_fix}");
-        });
-    }
-
-    /// Closes the RDMA connections that better routes have replaced.
-    fn close_spare_rails(&self) {
-        let mut connections = self.connections.lock();
-        let kept_routes = self.rails.lock().routes_to_keep(|route| connections.has_rail(route));
-        // Without shared memory, the old connections remain until a connection on a new route is open.
-        if !kept_routes.is_empty() || connections.uses_shm() {
-            connections.retain_rails(&kept_routes);
-        }
-    }
-
-    /// Waits for an RDMA connection that is about to open, for a small part of the time until `deadline` (INV-HARMLESS).
-    ///
-    /// Connecting takes milliseconds. Without the wait, the first load from each node would pass through TCP and a CPU, and so
-    /// would the first one after an idle period.
-    async fn wait_for_rdma(&self, deadline: Instant) {
-        // The future exists before the check, so that it cannot miss the end of the attempt.
-        let attempt_ended = self.rdma_attempt_ended.notified();
-        let Some(attempt_started) = self.rails.lock().promising_attempt() else { return };
-
-        // The limit counts from the start of the attempt, so that an attempt that hangs does not delay later calls.
-        let now = Instant::now();
-        let wait_max = deadline.saturating_duration_since(now) / RDMA_WAIT_DIVISOR;
-        let until = attempt_started + wait_max;
-        if now < until {
-            let _is_late = tokio::time::timeout_at(until.into(), attempt_ended).await;
-        }
-    }
-
     /// Connects over shared memory if the node is on this host, and over the network otherwise.
     async fn connect(&self, config: &ClientConfig, deadline: Instant) -> Result<Connection, ConnectError> {
         let options = connection_options(config);
@@ -583,24 +439,6 @@ fn is_visible(socket: &Path) -> bool {
     }
 }
 
-/// Logs once why this process cannot use the RDMA devices of its host. For a host without any, TCP is normal.
-fn warn_of_unusable_rdma(error: &VerbsError) {
-    static WARNING: Once = Once::new();
-    if matches!(error, VerbsError::NoDevice) {
-        return;
-    }
-    let fix = error.fix();
-    WARNING
-        .call_once(|| tracing::warn!("blocks use TCP although this host has RDMA devices: {error}; {fix}"));
-}
-
-/// Returns the RDMA routes of this client to a node with these comma-separated addresses.
-pub(crate) fn rdma_routes(config: &ClientConfig, addresses: &str) -> RdmaRoutes {
-    // Without a GPU, a process uses the same NICs for all nodes, so that it registers its memory only with those.
-    static SPREAD: LazyLock<usize> = LazyLock::new(|| uuid::Uuid::new_v4().as_u128() as usize);
-    config.rdma.routes(addresses, &config.memory.gpu_localities(), *SPREAD)
-}
-
 /// The options of all connections to nodes.
 pub(crate) fn connection_options(config: &ClientConfig) -> ConnectionOptions {
     ConnectionOptions {
@@ -616,6 +454,7 @@ mod tests {
     use crate::health::RESPONSE_MS_MIN;
 
     use super::*;
+    use hearth_fabric::{RdmaRoute, RdmaRoutes};
 
     fn peer_at(address: &str) -> DataPeer {
         let node = NodeLabel { id: NodeId(1), name: "a".into() };

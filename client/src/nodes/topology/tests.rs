@@ -1,6 +1,10 @@
 //! Tests of the known nodes, and of the order in which calls use them.
 
+use hearth_fabric::socket_path;
+
+use super::call_order::FALLBACK_NODES_MAX;
 use super::*;
+use crate::nodes::speed::Distance;
 
 fn node(id: u64, state: v1::NodeState, port: u16) -> v1::Node {
     v1::Node {
