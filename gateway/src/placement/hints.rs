@@ -7,11 +7,11 @@ use hearth_client::RouteError;
 use hearth_proto::limits::PEER_CALL_TIMEOUT;
 use hearth_proto::router::{HintPromptRequest, HintPromptResponse, PrefetchHint};
 
+use super::candidates::are_available;
+use super::fallback::rank_by_name;
 use super::last_turns::LastTurn;
-use super::{
-    EngineFilter, Placement, PlacementRequest, QueueSlot, are_available, find_rank, is_on_candidate,
-    rank_by_name,
-};
+use super::router_call::find_rank;
+use super::{EngineFilter, Placement, PlacementRequest, QueueSlot, is_on_candidate};
 use crate::engines::SpeculationPermit;
 use crate::tenants::Tenant;
 
