@@ -6,7 +6,7 @@ use bytes::Bytes;
 use hearth_proto::{GroupId, v1};
 use v1::command::Body;
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::error::OperateError;
 use crate::state::command;
 

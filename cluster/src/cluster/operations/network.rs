@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearth_proto::v1::LinkPort;
 
-use super::Cluster;
+use crate::cluster::Cluster;
 use crate::membership::PortProtocol;
 use crate::node::NetworkProblems;
 

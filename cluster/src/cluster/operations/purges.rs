@@ -7,8 +7,8 @@ use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, v1};
 
-use super::Cluster;
 use crate::blocks::{EpochlessLayouts, PurgePlan};
+use crate::cluster::Cluster;
 use crate::error::{CommandError, OperateError, ProposeError};
 use crate::state::{PurgeEpochs, command};
 

@@ -1,8 +1,11 @@
 //! One Raft group on this node, with the operations for the rest of the crate.
 
 mod membership;
+mod proposals;
 mod reads;
 mod staleness;
+mod start;
+mod stop_reason;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,42 +13,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures::StreamExt;
-use futures::stream::BoxStream;
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
-use hearth_proto::{GroupId, LogIndex, NodeId, v1};
+use hearth_proto::{GroupId, NodeId, v1};
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError};
+use openraft::errors::{Fatal, ForwardToLeader, InitializeError, RaftError};
 use openraft::impls::BasicNode;
-use openraft::raft::{WriteOption, WriteResult};
-use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
+use openraft::{Instant as _, Raft, RaftMetrics};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use prost::Message;
 use tokio::sync::Semaphore;
 
 use self::membership::Discard;
+pub(crate) use self::proposals::{PendingProposal, ProposalResult};
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
 pub(super) use self::staleness::CommitReport;
 use self::staleness::StalenessTracker;
+pub(crate) use self::start::OpenedGroup;
+pub(crate) use self::stop_reason::StopReason;
 use super::group_time::GroupTime;
-use super::log::{Database, LogStore, WalSync};
-use super::network::{Network, Peers};
 use super::replicated_state::{LogPosition, MemberContact, ReplicatedState};
-use super::snapshot::{SNAPSHOT_SEND_MS, SnapshotReceiver};
+use super::snapshot::SnapshotReceiver;
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
-use super::types::{AppendResponse, CommandBytes, LogId, Proposal, TypeConfig, Vote};
-use crate::config::{RESYNCS_MAX, Tuning};
-use crate::environment::spawn_blocking;
+use super::types::{AppendResponse, LogId, TypeConfig, Vote};
 use crate::state::State;
 
 /// How long this node may lack contact with a majority of a group before it is no longer ready.
 pub(crate) const QUORUM_LOST_AFTER: Duration = Duration::from_secs(10);
-/// Log entries by which a member may lag before openraft treats it as lagging. `VOTER_LAG_ENTRIES_MAX` decides who may
-/// vote.
-const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
-/// Log entries in one append message.
-const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
 /// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
 /// Longest wait before a snapshot is requested again. A request has no effect while another snapshot is being written.
@@ -67,102 +59,6 @@ pub(crate) enum GroupError {
     Store { group: GroupId, source: io::Error },
     #[error("group {group} cannot run: {detail}")]
     Raft { group: GroupId, detail: String },
-}
-
-/// Result of a proposal on this node.
-#[derive(Debug)]
-pub(crate) enum ProposalResult {
-    /// Committed at this log index, and applied with this outcome.
-    Applied(LogIndex, v1::Outcome),
-    /// Not committed. Contains the leader that this node knows, if any.
-    NotLeader(Option<MemberContact>),
-    /// May or may not be committed (INV-IDEMPOTENT).
-    Unknown,
-    /// Not committed, because the group has stopped on this node permanently.
-    Stopped(String),
-}
-
-/// A proposal without a result yet.
-pub(crate) struct PendingProposal(Result<WriteResults, Fatal<TypeConfig>>);
-
-type WriteResults = BoxStream<'static, Result<WriteResult<TypeConfig>, Fatal<TypeConfig>>>;
-
-impl PendingProposal {
-    /// Waits until this node has applied the proposal, or until the proposal has failed. The wait has no timeout.
-    pub(crate) async fn outcome(self) -> ProposalResult {
-        let mut results = match self.0 {
-            Ok(results) => results,
-            // The group did not accept the proposal.
-            Err(error) => return ProposalResult::Stopped(error.to_string()),
-        };
-        match results.next().await {
-            Some(Ok(Ok(written))) => {
-                ProposalResult::Applied(LogIndex(written.log_id.index), written.response.0)
-            }
-            Some(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => {
-                ProposalResult::NotLeader(leader_of(&forward))
-            }
-            // Before it stopped, the group may have sent the entry to other members, which can commit it.
-            Some(Ok(Err(_)) | Err(_)) | None => ProposalResult::Unknown,
-        }
-    }
-}
-
-/// Why a group no longer runs on this node, the most important reason first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(crate) enum StopReason {
-    #[error(
-        "has stopped: its disk has failed; replace the disk, and start this node with an empty --data-dir"
-    )]
-    DiskFailed,
-    #[error("has stopped: the cluster uses commands that this build does not know; start a newer build")]
-    OldBuild,
-    #[error("has stopped: its disk is full; free some space, and it continues")]
-    DiskFull,
-    #[error("has stopped: its data folder is read-only; make it writable, and it continues")]
-    ReadOnly,
-    #[error(
-        "has stopped: no file descriptors are left; raise the limit (ulimit -n), or wait until some are free"
-    )]
-    NoDescriptors,
-    #[error("has stopped: memory or threads are exhausted; it continues once some are free")]
-    NoMemory,
-    #[error("has stopped: its log or state cannot be written or read; this node's log has the cause")]
-    Storage,
-    #[error("has stopped: it panicked; this node's log has the cause")]
-    Panicked,
-    #[error("is shut down")]
-    ShutDown,
-}
-
-impl StopReason {
-    /// Whether the group may run again once the cause has ended. After an I/O error the kernel may have dropped data that
-    /// it still returns to readers, so the files must not be used again (INV-EIO).
-    pub(crate) fn is_transient(self) -> bool {
-        !matches!(self, Self::DiskFailed | Self::OldBuild | Self::Panicked | Self::ShutDown)
-    }
-
-    /// Recognises the cause by the message of the operating system, which is all that RocksDB reports.
-    fn of_storage_error(message: &str) -> Self {
-        let causes = [
-            ("Input/output error", Self::DiskFailed),
-            ("contains a command of version", Self::OldBuild),
-            ("No space left on device", Self::DiskFull),
-            ("Disk quota exceeded", Self::DiskFull),
-            ("File too large", Self::DiskFull),
-            ("Read-only file system", Self::ReadOnly),
-            ("Operation not permitted", Self::ReadOnly),
-            ("Too many open files", Self::NoDescriptors),
-            ("Cannot allocate memory", Self::NoMemory),
-            ("Resource temporarily unavailable", Self::NoMemory),
-        ];
-        for (text, cause) in causes {
-            if message.contains(text) {
-                return cause;
-            }
-        }
-        Self::Storage
-    }
 }
 
 /// The progress of a group's log on this node.
@@ -202,163 +98,9 @@ pub(crate) struct Group {
     pub(crate) resync_permits: Arc<Semaphore>,
 }
 
-/// The state of a group as it was loaded from disk, without Raft. It outlives the runs of the group. Clones share it.
-#[derive(Clone, Debug)]
-pub(crate) struct OpenedGroup {
-    id: GroupId,
-    machine: StateMachine,
-    time: GroupTime,
-    /// Whether the folder had a vote, a log or a snapshot of the group.
-    was_stored: bool,
-}
-
-impl OpenedGroup {
-    /// Loads the last snapshot of a group, and checks its log. Blocks the thread.
-    ///
-    /// # Errors
-    /// [`GroupError::Store`] if the state cannot be read. The operator restores the data, or lets the node join again.
-    pub(crate) fn load(
-        id: GroupId,
-        node: NodeId,
-        database: &Arc<Database>,
-        sync: &WalSync,
-    ) -> Result<Self, GroupError> {
-        Self::read_folder(id, node, database, sync).map_err(|source| GroupError::Store { group: id, source })
-    }
-
-    /// Does the work of [`Self::load`], which adds the id of the group to an error.
-    fn read_folder(id: GroupId, node: NodeId, database: &Arc<Database>, sync: &WalSync) -> io::Result<Self> {
-        let machine = StateMachine::open(id, database)?;
-        let log = LogStore::new(id, database.clone(), sync.clone());
-        log.check(machine.applied())?;
-
-        let has_snapshot = machine.applied().is_some();
-        let was_stored = has_snapshot || !log.is_empty()?;
-        Ok(Self { id, machine, time: GroupTime::new(node), was_stored })
-    }
-
-    /// Whether the folder had a vote, a log or a snapshot of the group when it was loaded.
-    pub(crate) fn was_stored(&self) -> bool {
-        self.was_stored
-    }
-
-    pub(crate) fn replicated(&self) -> Arc<RwLock<ReplicatedState>> {
-        self.machine.replicated()
-    }
-
-    /// The events from entries that are applied on this node.
-    pub(crate) fn apply_events(&self) -> Arc<ApplyEvents> {
-        self.machine.apply_events()
-    }
-
-    /// Records the time of the group that a directory node has sent.
-    pub(crate) fn observe_time(&self, time_ms: u64) {
-        self.time.observe(time_ms, Instant::now());
-    }
-
-    /// The current time of the group in milliseconds since 1970, as far as this node knows it: the later of the running
-    /// time and the stamp of the last applied command. The group need not run on this node.
-    pub(crate) fn known_time_ms(&self) -> u64 {
-        let replicated_ms = self.machine.time_ms().load(Ordering::Relaxed);
-        self.time.known_ms(Instant::now()).unwrap_or(0).max(replicated_ms)
-    }
-}
-
 impl Group {
-    /// Starts the thread that syncs the log for all groups of `database`.
-    pub(crate) fn start_wal_sync(database: &Arc<Database>) -> io::Result<WalSync> {
-        WalSync::start(database.clone())
-    }
-
-    /// Starts the group. It does not vote before [`Self::set_may_vote`].
-    ///
-    /// # Errors
-    /// [`GroupError::Raft`] if openraft refuses the stored log.
-    pub(crate) async fn run(
-        loaded: OpenedGroup,
-        database: &Arc<Database>,
-        sync: &WalSync,
-        node: NodeId,
-        peers: Peers,
-        tuning: &Tuning,
-    ) -> Result<Self, GroupError> {
-        let OpenedGroup { id, machine, time, .. } = loaded;
-        let log = LogStore::new(id, database.clone(), sync.clone());
-        let state_check = machine.state_check();
-        let network =
-            Network { group: id, node, peers, time: time.clone(), state_check: state_check.clone() };
-        let discarded_index =
-            log.discarded_index().map_err(|source| GroupError::Store { group: id, source })?;
-        let raft = run_raft(network, tuning, log, machine.clone()).await?;
-
-        let snapshot_receiver = SnapshotReceiver::new(machine.snapshots().unfinished_path("arrival"));
-        Ok(Self {
-            id,
-            raft: RwLock::new(raft),
-            replicated: machine.replicated(),
-            apply_events: machine.apply_events(),
-            snapshot_trigger: machine.snapshot_trigger(),
-            time_ms: machine.time_ms(),
-            time,
-            state_check,
-            snapshot_receiver: Arc::new(tokio::sync::Mutex::new(snapshot_receiver)),
-            staleness: Mutex::default(),
-            machine,
-            may_vote: AtomicBool::new(false),
-            discarded_index: AtomicU64::new(discarded_index),
-            discard: RwLock::new(Discard::Idle),
-            resync_permits: Arc::new(Semaphore::new(RESYNCS_MAX)),
-        })
-    }
-
     pub(crate) fn id(&self) -> GroupId {
         self.id
-    }
-
-    /// Runs the group again after it has stopped, on a database that was opened again. Callers keep their handles. The
-    /// state in memory remains, unless the log on disk ends before it.
-    ///
-    /// # Errors
-    /// As for [`OpenedGroup::load`] and [`Self::run`]. The call may be repeated.
-    pub(crate) async fn restart(
-        &self,
-        database: &Arc<Database>,
-        sync: &WalSync,
-        node: NodeId,
-        peers: Peers,
-        tuning: &Tuning,
-    ) -> Result<(), GroupError> {
-        let group = self.id;
-        let log = LogStore::new(group, database.clone(), sync.clone());
-        let discarded_index =
-            self.prepare_restart(&log).await.map_err(|source| GroupError::Store { group, source })?;
-        self.discarded_index.store(discarded_index, Ordering::Relaxed);
-
-        let network =
-            Network { group, node, peers, time: self.time.clone(), state_check: self.state_check.clone() };
-        let raft = run_raft(network, tuning, log, self.machine.clone()).await?;
-
-        // The permission to vote is checked again, because the state and the discarded index may have changed.
-        self.set_may_vote(self.may_vote());
-        raft.runtime_config().elect(self.may_vote());
-        *self.raft.write() = raft;
-        *self.discard.write() = Discard::Idle;
-        Ok(())
-    }
-
-    /// Resets the state to the last snapshot if it is ahead of the log on disk, and checks that log. Returns the index up
-    /// to which the log was discarded.
-    async fn prepare_restart(&self, log: &LogStore) -> io::Result<u64> {
-        let machine = self.machine.clone();
-        let log = log.clone();
-        let task = spawn_blocking(move || {
-            if !log.reaches(machine.applied())? {
-                machine.reload()?;
-            }
-            log.check(machine.applied())?;
-            log.discarded_index()
-        });
-        task.await.map_err(io::Error::other)?
     }
 
     /// The metrics of openraft: term, vote, log, leader and members.
@@ -554,22 +296,6 @@ impl Group {
         self.time.stamp_ms_max(self.time_ms.load(Ordering::Relaxed), Instant::now())
     }
 
-    /// Stamps and proposes a command, if this node leads.
-    ///
-    /// # Cancel safety
-    /// The command may still be committed after the future was dropped.
-    pub(crate) async fn propose(&self, command: &v1::Command) -> ProposalResult {
-        let pending = self.begin_propose(command.encode_to_vec().into()).await;
-        pending.outcome().await
-    }
-
-    /// Proposes an encoded command. Commands that are proposed one after the other have the same order in the log, if
-    /// they enter the log at all.
-    pub(crate) async fn begin_propose(&self, command: Bytes) -> PendingProposal {
-        let proposal = Proposal { stamp_ms: self.stamp_ms(), command: CommandBytes(command) };
-        PendingProposal(self.raft().client_write_many([proposal], WriteOption::default()).await)
-    }
-
     /// Adds a member that receives the log but does not vote. Returns without waiting until the new member has caught up.
     pub(crate) async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), GroupError> {
         let waits_until_caught_up = false;
@@ -746,43 +472,4 @@ fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<MemberContact> {
 fn is_snapshot_pending(metrics: &RaftMetrics<TypeConfig>, index: u64) -> bool {
     let has_snapshot = metrics.snapshot.is_some_and(|snapshot| snapshot.index >= index);
     metrics.running_state.is_ok() && !has_snapshot
-}
-
-/// Starts openraft for a group.
-async fn run_raft(
-    network: Network,
-    tuning: &Tuning,
-    log: LogStore,
-    machine: StateMachine,
-) -> Result<Raft<TypeConfig, StateMachine>, GroupError> {
-    let group = network.group;
-    let config = raft_config(group, tuning).map_err(|detail| GroupError::Raft { group, detail })?;
-    let started = Raft::new(network.node.0, Arc::new(config), network, log, machine).await;
-    started.map_err(|error| GroupError::Raft { group, detail: error.to_string() })
-}
-
-/// Builds openraft's configuration for a group. The error is openraft's explanation of an invalid combination of
-/// settings.
-fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
-    let config = Config {
-        cluster_name: format!("group-{id}"),
-        heartbeat_interval: tuning.raft_heartbeat_ms,
-        election_timeout_min: tuning.election_ms.start,
-        election_timeout_max: tuning.election_ms.end,
-        install_snapshot_timeout: SNAPSHOT_SEND_MS,
-        max_payload_entries: RAFT_APPEND_ENTRIES_MAX,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every_entries),
-        max_in_snapshot_log_to_keep: tuning.snapshot_keep_entries,
-        replication_lag_threshold: RAFT_LAG_ENTRIES_MAX,
-        enable_pre_vote: Some(true),
-        // Elections stay off until `set_may_vote`, because the data folder may be an older copy.
-        enable_elect: false,
-        // A restarted leader may have lost entries that it had already sent, so it must not continue its term (docs/internals/raft.md).
-        enable_leader_restore: Some(false),
-        // A follower whose folder was replaced by an older copy gets the missing entries again. Without this option the
-        // leader would assume that it has them (INV-MEMBER).
-        allow_log_reversion: Some(true),
-        ..Config::default()
-    };
-    config.validate().map_err(|error| error.to_string())
 }
