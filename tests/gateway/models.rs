@@ -2,6 +2,7 @@
 //!
 //! `tests/agents` has real templates and a real engine.
 
+use axum::http::StatusCode;
 use serde_json::{Value, json};
 
 use crate::scripted::{MODEL, ScriptedEngine};
@@ -238,4 +239,30 @@ async fn reordered_keys_and_new_instructions_in_a_chain_of_responses_are_reporte
         assert_eq!((reply.status.as_u16(), reply.changed.as_deref()), (200, changed), "{}", reply.text);
         previous = reply.json()["id"].clone();
     }
+}
+
+#[tokio::test]
+async fn histories_of_other_models_are_accepted() {
+    let fixture = Fixture::start(1, |_: &str| Ok("Yes.".into())).await;
+    let content = json!([
+        { "type": "thinking", "thinking": "Hm.", "signature": "EqQBCkYIBxgCKkA=" },
+        { "type": "redacted_thinking", "data": "EmwKAhgBEgy3va3pzix=" },
+        { "type": "tool_use", "id": "toolu_01", "name": "gone", "input": { "a": 1 } },
+    ]);
+    // The tool of the call does not exist any more.
+    let messages = json!([
+        { "role": "user", "content": "One?" }, { "role": "assistant", "content": content },
+        { "role": "user", "content": [{ "type": "tool_result", "tool_use_id": "toolu_01" }] },
+    ]);
+    let body = json!({ "model": MODEL, "max_tokens": 9, "messages": messages });
+    let reply = fixture.ask("/v1/messages", &body).await;
+    assert_eq!(reply.status, StatusCode::OK, "{}", reply.text);
+    let items = json!([
+        { "type": "reasoning", "id": "rs_1", "summary": [], "encrypted_content": "gAAAAABo" },
+        { "type": "function_call", "call_id": "call_1", "name": "gone", "arguments": "{" },
+        { "type": "function_call_output", "call_id": "call_1", "output": "Invalid." },
+        { "role": "user", "content": "Two?" },
+    ]);
+    let reply = fixture.ask("/v1/responses", &json!({ "model": MODEL, "input": items })).await;
+    assert_eq!(reply.status, StatusCode::OK, "{}", reply.text);
 }

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use hearth_client::Client;
 use hearth_harness::free_port;
 use hearth_proto::router::{
@@ -15,10 +14,10 @@ use hearth_proto::router::{
 };
 use hearth_router::stored::{HashedPrompt, StoredLayout};
 use parking_lot::Mutex;
-use rmp::encode::{write_array_len, write_f64, write_nil, write_str, write_uint};
 use tokio::sync::mpsc;
-use zeromq::{PubSocket, Socket, SocketSend, ZmqMessage};
+use zeromq::{PubSocket, Socket, SocketSend};
 
+use super::events;
 use crate::scripted::{MODEL, ScriptedEngine, encode};
 
 pub(super) const BLOCK_TOKENS: usize = 16;
@@ -237,9 +236,7 @@ async fn publish(port: u16, mut commands: mpsc::UnboundedReceiver<PublisherComma
             }
             PublisherCommand::Restart => next_seq = 0,
             PublisherCommand::Publish(batch) => {
-                let mut message = ZmqMessage::from(Bytes::new());
-                message.push_back(Bytes::copy_from_slice(&next_seq.to_be_bytes()));
-                message.push_back(batch.into());
+                let message = events::message("", next_seq, batch.into());
                 next_seq += 1;
                 if let Some(socket) = &mut socket {
                     let _may_have_left = socket.send(message).await;
@@ -283,29 +280,7 @@ fn block_hashes(tokens: &[u32]) -> Vec<u64> {
 
 /// Encodes the blocks of a prompt from `first_block` on as a batch in vLLM's array format.
 fn stored_batch(tokens: &[u32], hashes: &[u64], first_block: usize) -> Vec<u8> {
-    let new_tokens = tokens[first_block * BLOCK_TOKENS..hashes.len() * BLOCK_TOKENS].iter();
-    let mut batch = Vec::new();
-    write_array_len(&mut batch, 2).expect("memory");
-    write_f64(&mut batch, 1.5).expect("memory");
-    write_array_len(&mut batch, 1).expect("memory");
-    write_array_len(&mut batch, 7).expect("memory");
-    write_str(&mut batch, "BlockStored").expect("memory");
-    write_numbers(&mut batch, hashes[first_block..].iter().copied());
-    if let Some(parent) = first_block.checked_sub(1) {
-        write_uint(&mut batch, hashes[parent]).expect("memory");
-    } else {
-        write_nil(&mut batch).expect("memory");
-    }
-    write_numbers(&mut batch, new_tokens.map(|token| u64::from(*token)));
-    write_uint(&mut batch, BLOCK_TOKENS as u64).expect("memory");
-    write_nil(&mut batch).expect("memory");
-    write_str(&mut batch, "GPU").expect("memory");
-    batch
-}
-
-fn write_numbers(batch: &mut Vec<u8>, numbers: impl ExactSizeIterator<Item = u64>) {
-    write_array_len(batch, numbers.len() as u32).expect("memory");
-    for number in numbers {
-        write_uint(batch, number).expect("memory");
-    }
+    let new_tokens = &tokens[first_block * BLOCK_TOKENS..hashes.len() * BLOCK_TOKENS];
+    let parent = first_block.checked_sub(1).map(|parent| hashes[parent]);
+    events::batch(&[events::stored(&hashes[first_block..], parent, new_tokens, "GPU")])
 }

@@ -4,6 +4,8 @@
 //! on the engine of its first request.
 
 mod engine;
+#[path = "../../end_to_end/router/engine/events.rs"]
+mod events;
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! What clients rely on: fields, stored responses, aliases, full windows, and sessions that survive invalid input.
 
 mod connect;
+mod invalid_requests;
 
 use super::*;
 

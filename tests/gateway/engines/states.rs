@@ -1,5 +1,7 @@
 //! Requests while engines are in a state in which they serve none, or seem not to.
 
+use std::convert::Infallible;
+
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 

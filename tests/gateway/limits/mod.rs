@@ -2,6 +2,7 @@
 
 mod choices;
 mod memory;
+mod tenants;
 
 use super::*;
 

@@ -1,6 +1,9 @@
 //! Tests of sessions: stable prefixes, also across gateways, and the effects of hints.
 
+mod demotion;
 mod erasure;
+mod next_turn;
+mod prefixes;
 
 use super::*;
 

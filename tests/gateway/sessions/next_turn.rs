@@ -7,8 +7,8 @@ use hearth_proto::router::{EngineLayout, HashFunction, KeySeries, PrefixHashing,
 use hearth_proto::{AckLevel, LayoutId, Tier};
 use hearth_router::stored::{HashedPrompt, StoredLayout};
 
-use super::scripted::PAUSE;
-use super::*;
+use crate::scripted::PAUSE;
+use crate::*;
 
 const MIB: usize = 1 << 20;
 

@@ -1,20 +1,23 @@
 //! A simulated engine that publishes KV events and replays missed batches.
 
+mod events;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use hearth_harness::TIMEOUT;
 use parking_lot::Mutex;
-use rmp::encode::{
-    write_array_len, write_bool, write_f64, write_map_len, write_nil, write_sint, write_str, write_uint,
-};
+use rmp::encode::{write_array_len, write_bool, write_f64, write_map_len, write_nil, write_sint, write_str};
 use serde_json::Value;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use zeromq::{Endpoint, PubSocket, RouterSocket, Socket, SocketRecv, SocketSend, ZmqMessage};
+
+use self::events::numbers;
+pub(crate) use self::events::{batch, stored};
 
 /// The sequence number with which vLLM ends a replay.
 const END: [u8; 8] = [0xff; 8];
@@ -136,9 +139,7 @@ impl Engine {
     pub(crate) async fn publish(&mut self, batch: Vec<u8>) {
         let seq = self.skip_batch(batch);
         let payload = self.batches.lock()[seq].clone();
-        let mut message = ZmqMessage::from(Bytes::from_static(b"kv-events"));
-        message.push_back(Bytes::copy_from_slice(&(seq as u64).to_be_bytes()));
-        message.push_back(payload);
+        let message = events::message("kv-events", seq as u64, payload);
         let sent = tokio::time::timeout(TIMEOUT, self.live.send(message)).await;
         sent.expect("the subscribers read").expect("the socket is open");
     }
@@ -169,37 +170,6 @@ fn answer(client: &Bytes, seq: [u8; 8], batch: Bytes) -> ZmqMessage {
     message
 }
 
-/// Encodes a batch in vLLM's array format.
-pub(crate) fn batch(events: &[Vec<u8>]) -> Vec<u8> {
-    let mut batch = Vec::new();
-    write_array_len(&mut batch, 3).expect("memory");
-    write_f64(&mut batch, 1.5).expect("memory");
-    write_array_len(&mut batch, events.len() as u32).expect("memory");
-    for event in events {
-        batch.extend_from_slice(event);
-    }
-    write_nil(&mut batch).expect("memory");
-    batch
-}
-
-/// Encodes an event of stored blocks. The tokens are divided equally among the blocks.
-pub(crate) fn stored(hashes: &[u64], parent: Option<u64>, tokens: &[u32], medium: &str) -> Vec<u8> {
-    let mut event = Vec::new();
-    write_array_len(&mut event, 7).expect("memory");
-    write_str(&mut event, "BlockStored").expect("memory");
-    numbers(&mut event, hashes.iter().copied());
-    if let Some(parent) = parent {
-        write_uint(&mut event, parent).expect("memory");
-    } else {
-        write_nil(&mut event).expect("memory");
-    }
-    numbers(&mut event, tokens.iter().map(|token| u64::from(*token)));
-    write_uint(&mut event, (tokens.len() / hashes.len()) as u64).expect("memory");
-    write_nil(&mut event).expect("memory");
-    write_str(&mut event, medium).expect("memory");
-    event
-}
-
 /// Encodes JSON as MessagePack, for events in other formats than vLLM's.
 pub(crate) fn message_pack(value: &Value) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -228,11 +198,4 @@ pub(crate) fn message_pack(value: &Value) -> Vec<u8> {
         }
     }
     bytes
-}
-
-fn numbers(event: &mut Vec<u8>, numbers: impl ExactSizeIterator<Item = u64>) {
-    write_array_len(event, numbers.len() as u32).expect("memory");
-    for number in numbers {
-        write_uint(event, number).expect("memory");
-    }
 }
