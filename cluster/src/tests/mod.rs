@@ -107,42 +107,6 @@ fn joining_is_idempotent_and_has_distinct_errors() {
 }
 
 #[test]
-fn acknowledged_reports_survive_the_loss_of_the_leader() {
-    let mut members = start_cluster(electing());
-    for number in 0..200 {
-        members[usize::from(number % 3)].source.add(block(number), Tier::Nvme);
-    }
-    let all = |member: &Member, at: [u64; 3]| {
-        (0..200).all(|number| match at[usize::from(number % 3)] {
-            0 => true,
-            node => sees(member, number, &[(node, Tier::Nvme)]),
-        })
-    };
-    for member in &members {
-        eventually("every block", || all(member, [1, 2, 3]));
-    }
-    let gone = leader_of(&members, GroupId::DIRECTORY);
-    members[gone].kill();
-    let mut at = [1, 2, 3];
-    at[gone] = 0;
-    let dead = members[gone].id;
-    let left: Vec<&Member> = members.iter().filter(|member| member.id != dead).collect();
-    left[0].source.add(block(201), Tier::Host);
-    let expected = [(left[0].id.0, Tier::Host)];
-    for member in &left {
-        eventually("a new report", || sees(member, 201, &expected));
-        assert!(all(member, at), "INV-ACK: an acknowledged report is lost");
-        let leads = || member.group(GroupId::DIRECTORY).leader();
-        eventually("another leader", || leads().is_some_and(|leader| leader != dead));
-    }
-    declare_down(left[0], dead);
-    for member in &left {
-        let vanished = || sees(member, u8::try_from(gone).unwrap(), &[]);
-        eventually("the end of the dead node's replicas", vanished);
-    }
-}
-
-#[test]
 fn replicas_return_with_a_new_incarnation() {
     let mut members = start_cluster(Tuning { node_down_after_ms: 1_500, ..steady() });
     members[2].source.add(block(1), Tier::Nvme);

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_client::{Client, ClientConfig};
+use hearth_client::{Chain, Client, ClientConfig};
 use hearth_harness::blocks::{chain, get_all, put_all};
 use hearth_harness::{OVERRUN_MAX, TIMEOUT, TestCluster, client_config, measure_overrun};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
-use hearth_proto::{AckLevel, v1};
+use hearth_proto::{AckLevel, Tier, v1};
 
 use crate::support::{is_visible, start_nodes, wait_until, wait_visible};
 
@@ -83,24 +83,71 @@ async fn acknowledged_metadata_survives_a_crash_of_the_leader() {
     let mut cluster = start_nodes(3).await;
     let leader = cluster.wait_leader(1).await.expect("the directory has a leader");
     let (replica_node, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let before = chain(4, 128);
-    let writer = cluster.put_on(replica_node, &before, BLOCK, AckLevel::Durable).await.expect("stored");
-    let reader = cluster.client(other).await.expect("the node answers");
-    let committed = async |blocks| cluster.committed_blocks(other).await.is_ok_and(|count| count >= blocks);
-    wait_until("the report is committed", async || committed(128).await).await;
+    let (mut ids, mut clients) = (Vec::new(), Vec::new());
+    for node in 0..3 {
+        ids.push(cluster.node_id(node).await.expect("the node answers"));
+        clients.push(cluster.client(node).await.expect("the node answers"));
+    }
+
+    let (before, on_other, on_leader) = (chain(4, 128), chain(7, 128), chain(8, 128));
+    let stored = [(replica_node, &before), (other, &on_other), (leader, &on_leader)];
+    for (node, chain) in stored {
+        cluster.put_on(node, chain, BLOCK, AckLevel::Durable).await.expect("stored");
+    }
+    cluster.wait_committed_blocks(3 * 128).await.expect("the report is committed");
+    for client in &clients {
+        for (node, chain) in stored {
+            wait_until("every block", async || is_durable_only_on(client, chain, ids[node]).await).await;
+        }
+    }
 
     cluster.nodes[leader].kill().expect("the leader was running");
-    assert!(is_visible(&reader, &before).await, "INV-ACK: committed locations need no leader to be read");
+    let (writer, reader) = (&clients[replica_node], &clients[other]);
+    assert!(is_visible(reader, &before).await, "INV-ACK: committed locations need no leader to be read");
     let after = chain(5, 128);
-    put_all(&writer, &after, BLOCK, AckLevel::Durable).await.expect("puts go on without the leader");
-    let committed = async |blocks| cluster.committed_blocks(other).await.is_ok_and(|count| count >= blocks);
-    wait_until("new reports are committed", async || committed(256).await).await;
+    put_all(writer, &after, BLOCK, AckLevel::Durable).await.expect("puts go on without the leader");
+    for survivor in [replica_node, other] {
+        let client = &clients[survivor];
+        // The count includes the dead node's blocks, which the directory hides long before it purges them.
+        wait_until("new reports are committed", async || {
+            cluster.committed_blocks(survivor).await.is_ok_and(|count| count == 4 * 128)
+        })
+        .await;
+        wait_until("a new report", async || is_durable_only_on(client, &after, ids[replica_node]).await)
+            .await;
+        for (node, chain) in [(replica_node, &before), (other, &on_other)] {
+            assert!(
+                is_durable_only_on(client, chain, ids[node]).await,
+                "INV-ACK: an acknowledged report is lost"
+            );
+        }
+        wait_until("another leader", async || {
+            let groups = cluster.status(survivor).await.expect("the node answers").groups;
+            // A node that knows no leader reports the id 0.
+            groups.iter().any(|group| group.group_id == 1 && ![0, ids[leader]].contains(&group.leader))
+        })
+        .await;
+        wait_until("the end of the dead node's replicas", async || {
+            let located = client.locate(&on_leader, None).await;
+            located.error().is_none() && located.replicas().iter().all(Vec::is_empty)
+        })
+        .await;
+    }
+
     let new_leader = cluster.wait_leader(1).await.expect("the directory has a leader again");
     assert_ne!(new_leader, leader);
     for chain in [&before, &after] {
-        let got = get_all(&reader, chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+        let got = get_all(reader, chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
     }
+}
+
+/// Whether the client finds every block of a chain on the disk of node `node_id`, and on no other node.
+async fn is_durable_only_on(client: &Client, chain: &Chain, node_id: u64) -> bool {
+    client.locate(chain, None).await.replicas().iter().all(|replicas| {
+        let is_on_disk = replicas.iter().any(|replica| replica.tier == Tier::Nvme);
+        is_on_disk && replicas.iter().all(|replica| replica.node.0 == node_id)
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
