@@ -24,7 +24,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A host or a link works only in part ({{ $labels.code }})."
+          summary: "A host or a link works only partially ({{ $labels.code }})."
           runbook_url: docs/operations/troubleshooting.md#hearthnetworkfault
       - alert: HearthSeedsLost
         expr: max by (job) (hearth_finding{code="seeds_lost"}) == 1
@@ -45,7 +45,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes. If most voters are lost for good, run hearth recover."
+          summary: "No node of the cluster is ready, usually because there is no leader. New blocks are not shared between nodes. If most voters are lost for good, run hearth recover."
           runbook_url: docs/operations/troubleshooting.md#hearthnonodeready
       - alert: HearthIdentityConflict
         expr: max by (job, code) (hearth_finding{code=~"two_clusters|foreign_seed|duplicate_name"}) == 1
@@ -93,21 +93,21 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "1% of the gets of {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
+          summary: "1% of the gets on {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/troubleshooting.md#hearthgetsslow
       - alert: HearthPutsRefused
         expr: hearth_finding{code="puts_refused"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses blocks for lack of memory."
+          summary: "{{ $labels.instance }} refuses blocks because it has no free memory."
           runbook_url: docs/operations/troubleshooting.md#hearthputsrefused
       - alert: HearthPutConflicts
         expr: hearth_finding{code="put_conflicts"} == 1
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "Engines keep offering {{ $labels.instance }} blocks that it stores with another length."
+          summary: "Engines keep offering {{ $labels.instance }} blocks that it stores with a different length."
           runbook_url: docs/operations/troubleshooting.md#hearthputconflicts
       - alert: HearthPinQuotaNearlyFull
         expr: max by (job) (hearth_finding{code="pin_quota_nearly_full"}) == 1
@@ -205,5 +205,5 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "No router answers the gateway {{ $labels.instance }}, which places requests by their session."
+          summary: "No router responds to the gateway {{ $labels.instance }}, which places requests by their session."
           runbook_url: docs/operations/troubleshooting.md#hearthgatewaywithoutrouter

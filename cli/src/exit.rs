@@ -23,7 +23,7 @@ pub(crate) enum ExitStatus {
 }
 
 /// The table of exit statuses, for `--help`.
-pub(crate) const HELP: &str = "Exit status:\n  0  done\n  1  failed, not every node answered `status`, or `doctor` or `verify` found an error\n  2  the request is invalid\n  \
+pub(crate) const HELP: &str = "Exit status:\n  0  done\n  1  failed, not every node responded to `status`, or `doctor` or `verify` found an error\n  2  the request is invalid\n  \
     3  at least one block was not found or not stored\n  4  no node of the cluster could be reached";
 
 /// An invalid argument that clap cannot detect.

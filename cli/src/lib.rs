@@ -90,7 +90,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         && *named != client_config(&connection)?.namespace()
     {
         return Err(BadRequest(format!(
-            "only the certificate of a namespace gives access to its blocks; set --tls-dir to the folder from \
+            "only a namespace's certificate gives access to its blocks; set --tls-dir to the directory from \
              `hearth certs issue namespace/{named}`"
         ))
         .into());

@@ -47,7 +47,7 @@ pub enum RequestError {
     },
     /// A retention lasts longer than the limit.
     #[error(
-        "the retention lasts {duration_ms} ms and the limit is {RETENTION_MS_MAX}; omit the duration for one without end"
+        "the retention lasts {duration_ms} ms and the limit is {RETENTION_MS_MAX}; omit the duration for no expiry"
     )]
     RetentionTooLong {
         /// The requested duration in milliseconds.
@@ -140,7 +140,7 @@ impl Classified for DiscoveryError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
     /// The node cannot reach the required freshness in time. Retry, or accept an answer of any age.
-    #[error("{address} cannot answer with the required freshness: {problem}")]
+    #[error("{address} cannot respond with the required freshness: {problem}")]
     NotFresh {
         /// The node that was asked last.
         address: String,
@@ -156,7 +156,7 @@ pub enum LookupError {
         detail: String,
     },
     /// No node answered in time.
-    #[error("no node of the cluster answered the lookup: {0}")]
+    #[error("no node of the cluster responded to the lookup: {0}")]
     Unanswered(NodeFailures),
 }
 
@@ -171,7 +171,7 @@ impl Classified for LookupError {
 
 /// A node did not report its status.
 #[derive(Debug, thiserror::Error)]
-#[error("{address} did not answer: {problem}")]
+#[error("{address} did not respond: {problem}")]
 pub struct StatusError {
     /// The address of the node.
     pub address: String,

@@ -17,7 +17,7 @@ use crate::raft::{GroupError, OpenError, StoredGroupsError};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A newer build wrote the folder: start that build.
-    #[error("the metadata folder has format {found}, and this build reads up to format {supported}")]
+    #[error("the metadata directory has format {found}, and this build reads up to format {supported}")]
     NewerFormat {
         /// The folder's format.
         found: u32,
@@ -26,15 +26,15 @@ pub enum StartError {
     },
     /// A build from before the first release wrote the folder.
     #[error(
-        "the metadata folder has format {found} of an earlier build, and was not changed: keep a build from before commit \
-         7299152d, or empty the data folder"
+        "the metadata directory has format {found} of an earlier build, and was not changed: keep a build from before commit \
+         7299152d, or empty the data directory"
     )]
     EarlierFormat {
         /// The folder's format.
         found: u32,
     },
     /// A newer build applied commands that this build does not know: start that build.
-    #[error("the metadata folder needs a newer build: {detail}")]
+    #[error("the metadata directory needs a newer build: {detail}")]
     NewerCommands {
         /// The unknown version.
         detail: String,
@@ -42,7 +42,7 @@ pub enum StartError {
     /// The folder does not contain what was written. The node must not vote with the remaining data, but it can join again
     /// as a new node.
     #[error(
-        "the metadata folder is damaged: {detail}; votes or log entries may be lost, so this node must not vote with it; \
+        "the metadata directory is damaged: {detail}; votes or log entries may be lost, so this node must not vote with it; \
          with --join it joins the cluster again as a new node"
     )]
     Damaged {
@@ -50,7 +50,7 @@ pub enum StartError {
         detail: String,
     },
     /// The folder belongs to another node: choose the right one.
-    #[error("the metadata folder belongs to node {found}, not to node {expected}; correct --data-dir")]
+    #[error("the metadata directory belongs to node {found}, not to node {expected}; correct --data-dir")]
     OtherNode {
         /// The node that the folder names.
         found: NodeId,
@@ -58,7 +58,9 @@ pub enum StartError {
         expected: NodeId,
     },
     /// The folder belongs to another cluster: choose the right one.
-    #[error("the metadata folder belongs to cluster {found}, not to cluster {expected}; correct --data-dir")]
+    #[error(
+        "the metadata directory belongs to cluster {found}, not to cluster {expected}; correct --data-dir"
+    )]
     OtherCluster {
         /// The cluster that the folder names.
         found: ClusterId,
@@ -66,7 +68,7 @@ pub enum StartError {
         expected: ClusterId,
     },
     /// The operating system refused access, or another process has the folder open.
-    #[error("the metadata folder cannot be opened: {0}")]
+    #[error("the metadata directory cannot be opened: {0}")]
     Io(#[source] io::Error),
     /// openraft refused the content of the folder.
     #[error("the metadata plane cannot run: {detail}")]
@@ -224,7 +226,7 @@ pub enum ReadError {
         group: GroupId,
     },
     /// This storage node got no answer from a directory node in time. Retry later.
-    #[error("no directory node answered this storage node in time: {detail}")]
+    #[error("no directory node responded to this storage node in time: {detail}")]
     NoDirectory {
         /// Why the last attempt failed.
         detail: String,
@@ -265,7 +267,7 @@ pub enum CommandError {
     )]
     NothingHeld,
     /// Too many calls wait on this node: call another node, or retry later.
-    #[error("too many calls wait for claims on this node already; call another node")]
+    #[error("too many calls already wait for claims on this node; call another node")]
     TooManyWaiters,
     /// The blocks of the chain kept changing: claim again.
     #[error("blocks of the chain were stored and evicted during the claim; claim again")]
@@ -312,7 +314,7 @@ pub enum OperateError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     /// The state of the cluster could not be read, which has to happen before the command.
-    #[error("the state of the cluster could not be read: {0}")]
+    #[error("the cluster state could not be read: {0}")]
     Read(#[from] ReadError),
     /// The leader returned the outcome of another command.
     #[error("the leader returned the outcome of another command: {detail}")]
@@ -367,7 +369,7 @@ pub enum RecoverError {
     #[error(transparent)]
     Metadata(#[from] StartError),
     /// The folder belongs to no cluster.
-    #[error("the data folder {} belongs to no cluster, so there is nothing to recover", path.display())]
+    #[error("the data directory {} belongs to no cluster, so there is nothing to recover", path.display())]
     NoCluster { path: PathBuf },
     /// The node was removed, or has not received the metadata yet.
     #[error(
@@ -387,7 +389,7 @@ pub enum RecoverError {
     },
     /// A process listens at the address of a node, but cannot be asked.
     #[error(
-        "{address} accepts connections, but does not answer: {detail}; the node may still run: pass --tls-dir if the \
+        "{address} accepts connections, but does not respond: {detail}; the node may still run: pass --tls-dir if the \
          cluster uses TLS, or stop that process"
     )]
     Unclear {
@@ -398,7 +400,7 @@ pub enum RecoverError {
     /// A node reports that the cluster works.
     #[error(
         "the node at {address} has a leader, so the cluster works: start hearthd on this node; if the other nodes were \
-         lost just now, repeat the command after some seconds"
+         lost just now, repeat the command in a few seconds"
     )]
     HasLeader {
         /// The address of that node.
@@ -424,7 +426,7 @@ pub enum RecoverError {
         address: String,
     },
     /// The folder was restored from an older copy.
-    #[error("the data folder of this node is an old copy; recover the cluster on another node")]
+    #[error("the data directory of this node is an old copy; recover the cluster on another node")]
     OldFolder,
 }
 
@@ -498,7 +500,7 @@ pub enum JoinError {
     },
     /// A node has registered with the uuid of this one: the data folder is an older copy. The caller joins with a new
     /// uuid.
-    #[error("the cluster behind seed {seed} knows this node already: {detail}")]
+    #[error("the cluster behind seed {seed} already knows this node: {detail}")]
     OldFolder {
         /// The seed's address.
         seed: String,
@@ -546,7 +548,7 @@ pub enum MemberError {
     },
     /// The registered process of this node still runs, so this process has a copy of its folder. The copy must stop.
     #[error(
-        "node {node} runs at {original}, and the data folder of this process at {copy} is a copy of its folder; to add \
+        "node {node} runs at {original}, and the data directory of this process at {copy} is a copy of that node's; to add \
          a node, start this process with an empty --data-dir and another --name; to move the node, stop it at \
          {original} first"
     )]
@@ -572,13 +574,15 @@ pub enum MemberError {
     /// The data folder is older than the last registration of this node: it was restored, or another process uses a copy
     /// of it. The folder lacks votes and entries that the node has acknowledged, so the node must not vote with it. It
     /// may join as a new node (INV-MEMBER).
-    #[error("the data folder of node {node} is older than its last registration: it was restored or copied")]
+    #[error(
+        "the data directory of node {node} is older than its last registration: it was restored or copied"
+    )]
     OldFolder { node: NodeId },
     /// The cluster was recovered from the loss of its majority without this node. It may join as a new node.
     #[error("the cluster was recovered without node {node}, whose metadata is no longer valid")]
     LeftBehind { node: NodeId },
     /// The metadata on disk is damaged. The node may join as a new one, as after [`Self::OldFolder`].
-    #[error("the metadata folder is damaged: {detail}")]
+    #[error("the metadata directory is damaged: {detail}")]
     Damaged {
         /// The damage.
         detail: String,

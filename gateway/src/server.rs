@@ -168,9 +168,9 @@ async fn add_error_body(request: Request, next: Next) -> Response {
             let message = format!("the path {path} does not exist; check the base URL");
             ApiError { message, kind: ErrorKind::NotFound }
         }
-        StatusCode::METHOD_NOT_ALLOWED => {
-            ApiError::invalid(format!("{path} does not accept {method}; use a method of the header `allow`"))
-        }
+        StatusCode::METHOD_NOT_ALLOWED => ApiError::invalid(format!(
+            "{path} does not accept {method}; use a method from the `allow` header"
+        )),
         StatusCode::UNSUPPORTED_MEDIA_TYPE => {
             ApiError::invalid("the `content-encoding` is not supported; use gzip, zstd or none")
         }

@@ -663,7 +663,7 @@ class Load:
 
 def _check_pin_id(pin_id: bytes) -> None:
     if len(pin_id) != PIN_ID_BYTES:
-        raise RequestError(f"the id of the pin has {len(pin_id)} bytes; use {PIN_ID_BYTES} random bytes")
+        raise RequestError(f"the pin id has {len(pin_id)} bytes; use {PIN_ID_BYTES} random bytes")
 
 
 def _notify(queue: CompletionQueue | None, job: Job) -> Job:

@@ -130,7 +130,7 @@ impl NativeClient {
         {
             let granted = config.namespace();
             return Err(ClientError::Access(format!(
-                "the certificate gives access to the namespace {granted:?}, not to {name:?}; set `tls_dir` to a folder \
+                "the certificate gives access to the namespace {granted:?}, not to {name:?}; set `tls_dir` to a directory \
                  with a certificate for the URI {TENANT_URI_PREFIX}{name}"
             )));
         }
@@ -245,7 +245,7 @@ impl NativeClient {
         deadline_ms: u32,
     ) -> Result<Option<ReportResult>, ClientError> {
         let report = serde_json::from_str(report)
-            .map_err(|error| ClientError::Request(format!("the report of an engine is invalid: {error}")))?;
+            .map_err(|error| ClientError::Request(format!("the engine report is invalid: {error}")))?;
         let timeout = Duration::from_millis(deadline_ms.into());
         match py.detach(|| self.jobs.report_engine(report, timeout))? {
             Ok(response) => Ok(Some((response.interval_ms, response.other_traits, response.next_event_seq))),

@@ -78,7 +78,7 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, 
     until(lambda: "Hearth is available again" in caplog.text)
     changes = [record for record in caplog.records if record.getMessage().startswith("Hearth is ")]
     assert [record.levelname for record in changes] == ["WARNING", "INFO"]
-    assert f"at {node.addr}: no answer in time" in changes[0].getMessage()
+    assert f"at {node.addr}: no response in time" in changes[0].getMessage()
 
 
 def test_a_killed_node_comes_back_with_its_blocks(node, blocks):

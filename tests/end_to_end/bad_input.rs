@@ -152,9 +152,9 @@ async fn waiting_reason(extra: &[&str], expected: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_cluster_names_what_it_waits_for() {
     let unused_address = format!("127.0.0.1:{}", free_port());
-    let reason = waiting_reason(&["--join", &unused_address], "no seed answers").await;
+    let reason = waiting_reason(&["--join", &unused_address], "no seed responds").await;
     assert_contains_all(&reason, &[&unused_address, "--join"]);
-    let reason = waiting_reason(&["--join", "no-such-host.invalid:7400"], "no seed answers").await;
+    let reason = waiting_reason(&["--join", "no-such-host.invalid:7400"], "no seed responds").await;
     assert_contains_all(&reason, &["no-such-host.invalid", "resolve"]);
 
     let output = hearth(&unused_address, &["status"]);
@@ -228,7 +228,7 @@ async fn a_foreign_data_folder_is_refused_and_stays_intact() {
     assert_contains_all(&run_refused(&data_dir, &[]), &["format 7", "use a later build"]);
     // Earlier builds also had a format 1, under another name.
     std::fs::write(&identity, text.replace("folder_format", "format")).expect("writable");
-    assert_contains_all(&run_refused(&data_dir, &[]), &["earlier build", "empty the folder"]);
+    assert_contains_all(&run_refused(&data_dir, &[]), &["earlier build", "empty the data directory"]);
     std::fs::write(&identity, text).expect("writable");
 
     cluster.nodes[0].launch().expect("the node restarts");

@@ -250,9 +250,9 @@ async fn gateways_of_a_cluster_share_default_salts_that_a_reader_cannot_learn() 
     assert_eq!(salt_of_gateway(of_router.path(), "now derive from the cluster's secret").await, shared);
     assert!(!shared.contains("research"), "{shared}");
 
-    let random = salt_of_gateway(of_reader.path(), "the default salts of tenants are random").await;
+    let random = salt_of_gateway(of_reader.path(), "the default tenant salts are random").await;
     assert_ne!(random, shared);
-    assert_ne!(salt_of_gateway(of_reader.path(), "the default salts of tenants are random").await, random);
+    assert_ne!(salt_of_gateway(of_reader.path(), "the default tenant salts are random").await, random);
 }
 
 #[tokio::test]

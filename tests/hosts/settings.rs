@@ -64,7 +64,7 @@ fn doctor_names_a_wrong_selection() {
             command.arg("--data-dir").arg(host.root().join("data")).output().expect("the program starts");
         let report = String::from_utf8(output.stdout).expect("text");
 
-        assert!(report.contains("active are mlx5_0"), "{report}");
+        assert!(report.contains("active ports: mlx5_0"), "{report}");
         let warnings: Vec<&str> = report.lines().filter(|line| line.starts_with("WARNING  rdma")).collect();
         assert_eq!(warnings.len(), usize::from(expected.is_some()), "{report}");
         assert!(expected.is_none_or(|text| warnings[0].contains(text)), "{report}");

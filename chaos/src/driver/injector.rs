@@ -201,7 +201,7 @@ impl<'a> Injector<'a> {
             self.node(node).pause()?;
         }
         if self.step.fault == Fault::LongPause {
-            fault.add_symptom(self.cluster.node_name(nodes[0]), "no answer");
+            fault.add_symptom(self.cluster.node_name(nodes[0]), "no response");
         }
         self.hold(fault).await?;
         for &node in nodes {

@@ -9,7 +9,7 @@ use hearth_text::url::BaseUrl;
 pub(crate) const API_KEY_VARIABLE: &str = "HEARTH_API_KEY";
 
 #[derive(Debug, Args)]
-#[command(after_help = "If the gateway has API keys, put yours into the variable HEARTH_API_KEY.\n\n\
+#[command(after_help = "If the gateway has API keys, set HEARTH_API_KEY to yours.\n\n\
     Examples:\n  hearth connect claude\n  \
     hearth connect codex --gateway https://llm.example.com:7500 -- exec \"Fix the failing test\"\n  \
     hearth connect claude --model Qwen/Qwen3-8B --dry-run")]
@@ -35,9 +35,7 @@ pub(crate) struct ConnectArgs {
 }
 
 fn parse_gateway_url(text: &str) -> Result<BaseUrl, String> {
-    text.parse().map_err(|fix| {
-        format!("{fix}; if the gateway has API keys, put the key into the variable {API_KEY_VARIABLE}")
-    })
+    text.parse().map_err(|fix| format!("{fix}; if the gateway has API keys, set {API_KEY_VARIABLE} to yours"))
 }
 
 /// An agent for which Hearth has settings.

@@ -8,7 +8,7 @@ use hearth_daemon::settings::path_value;
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "The settings of the node come from FLAGS, HEARTH_* variables and --config, as for hearthd. The \
+    after_help = "The node's settings come from FLAGS, HEARTH_* variables and --config, as for hearthd. The \
     cluster is that of --addr, of the running node, or of its seeds. --deadline-ms limits each check. The exit status \
     is 1 if a check finds an error.\n\n\
     Examples:\n  sudo hearth doctor --config /etc/hearth/hearthd.toml\n  \

@@ -172,7 +172,7 @@ fn parse_seconds(text: &str) -> Result<f64, String> {
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  hearth verify http://10.0.0.7:8000 --second http://10.0.0.8:8000\n  \
-    hearth verify http://10.0.0.7:8000\n\nExit status 1: a step has failed.")]
+    hearth verify http://10.0.0.7:8000\n\nExit status 1: a step failed.")]
 pub(crate) struct VerifyArgs {
     /// The engine that computes a new prompt.
     #[arg(value_parser = parse_engine_url, value_name = "ENGINE_URL")]
@@ -219,7 +219,7 @@ impl FromStr for SavedPrompt {
             text.split('-').map(|digits| u64::from_str_radix(digits, 16)).collect();
         match numbers.as_deref() {
             Ok(&[seed, answer_digest, computed_ms]) => Ok(Self { seed, answer_digest, computed_ms }),
-            _ => Err(format!("{text:?} is not a value that `hearth verify` has printed")),
+            _ => Err(format!("{text:?} is not a value printed by `hearth verify`")),
         }
     }
 }

@@ -5,10 +5,10 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     (
         "Engines and agents",
         &[
-            ("run", "Start vLLM, SGLang or a worker of Dynamo with Hearth"),
+            ("run", "Start vLLM, SGLang or a Dynamo worker with Hearth"),
             ("verify", "Prove that an engine stores a prompt, and that another loads it"),
-            ("engine-config", "Print the flags for an engine inside another program"),
-            ("connect", "Start Claude Code or Codex with the model of a gateway"),
+            ("engine-config", "Print the flags for an engine embedded in an application"),
+            ("connect", "Start Claude Code or Codex with a gateway's model"),
         ],
     ),
     (
@@ -41,9 +41,9 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
             ("unpin", "Remove a pin"),
             ("pins", "List the pins"),
             ("retain", "Change the eviction priority of blocks"),
-            ("demote", "Let blocks be evicted first"),
+            ("demote", "Mark blocks to be evicted first"),
             ("prefetch", "Bring blocks to memory or to another node"),
-            ("purge", "Erase the blocks of a model everywhere"),
+            ("purge", "Erase a model's blocks on all nodes"),
         ],
     ),
     (

@@ -381,7 +381,7 @@ impl LocateReport<'_> {
         output::print_table(&["HASH", "REPLICAS"], rows);
 
         output::print_line(format_args!(
-            "the first {} of {} blocks are stored; node {} answered {}",
+            "the first {} of {} blocks are stored; node {} responded {}",
             self.lookup.held_prefix(),
             self.lookup.chain().len(),
             self.source.node,
@@ -396,7 +396,7 @@ impl LocateReport<'_> {
 }
 
 /// Describes how current the answer to a lookup is: the Raft log index of the answering node's directory, and its
-/// staleness. The text continues the sentence "node N answered".
+/// staleness. The text continues the sentence "node N responded".
 fn describe_freshness(source: &LookupSource) -> String {
     let log_position = match source.applied.as_slice() {
         [] => return "from its own blocks, because it reaches no directory node".to_owned(),

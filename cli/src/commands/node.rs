@@ -38,7 +38,7 @@ pub(crate) async fn node(
             let changed = client.admin().drain_node(NodeId(node_id)).await?;
             // The JSON output is one document, so with `--wait` it is printed only at the end.
             if format == OutputFormat::Table || !wait {
-                let text = if changed { "is being drained" } else { "was being drained already" };
+                let text = if changed { "is being drained" } else { "was already being drained" };
                 print_change(format, node_id, changed, text)?;
             }
             if wait {
@@ -91,7 +91,7 @@ async fn remove_node(
 ) -> anyhow::Result<ExitStatus> {
     let changed = client.admin().remove_node(node, removal).await?;
     if format == OutputFormat::Table {
-        print_change(format, node.0, changed, if changed { "is removed" } else { "was removed already" })?;
+        print_change(format, node.0, changed, if changed { "is removed" } else { "was already removed" })?;
     }
 
     let erasure = follow_erasure(client, node, wait).await;
@@ -136,7 +136,7 @@ async fn describe_erasure(
     match erasure {
         Ok(None) => format!("the cluster lists no unerased drives of node {node}"),
         Ok(Some(UnerasedNode { is_running: true, progress, .. })) => format!(
-            "node {node}: {progress}; keep it running until it stops by itself, and follow it with `hearth node remove \
+            "node {node}: {progress}; keep it running until it exits, and follow it with `hearth node remove \
              {node} --wait`"
         ),
         Ok(Some(_))

@@ -84,7 +84,7 @@ impl Sink {
     /// describes the state of the destination.
     pub(super) fn abandon(self) -> String {
         match self {
-            Self::TempFile { path, .. } if path.exists() => format!("{} was left as it was", path.display()),
+            Self::TempFile { path, .. } if path.exists() => format!("{} was left unchanged", path.display()),
             Self::TempFile { path, .. } => format!("{} was not written", path.display()),
             Self::Stream { name, .. } => {
                 format!("{name} received only the blocks before the first missing one")

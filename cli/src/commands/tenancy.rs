@@ -54,7 +54,7 @@ async fn put_namespace(
     apply_namespace_flags(&mut spec, &args);
 
     let changed = client.admin().put_namespace(spec).await?;
-    print_change(format, changed, change, "the namespace has these settings already")
+    print_change(format, changed, change, "the namespace already has these settings")
 }
 
 /// Overwrites those settings in `spec` for which the user has given a flag.
@@ -371,7 +371,7 @@ pub(crate) async fn policy(
             let mut policy = current.policy.unwrap_or_default();
             apply_policy_flags(&mut policy, &args);
             let changed = client.admin().put_policy(policy).await?;
-            print_change(format, changed, "the policy was changed", "the policy has these settings already")
+            print_change(format, changed, "the policy was changed", "the policy already has these settings")
         }
         PolicyCommand::Show => {
             print_policy(format, &current)?;

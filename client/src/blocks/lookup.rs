@@ -448,7 +448,8 @@ impl BlockLocator {
         self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
 
         if answer.blocks.len() != chain.len() {
-            let problem = format!("its answer has {} blocks instead of {}", answer.blocks.len(), chain.len());
+            let problem =
+                format!("its response has {} blocks instead of {}", answer.blocks.len(), chain.len());
             tracing::warn!("ignored a lookup of {}: {problem}", control_peer.health.describe());
             return ControlFlow::Continue(FailureCause::Failed(problem));
         }

@@ -72,10 +72,10 @@ pub enum FailureCause {
     #[error("the connection failed: {0}")]
     Connection(String),
     /// The node has not answered by the deadline.
-    #[error("no answer in time")]
+    #[error("no response in time")]
     Timeout,
     /// The node answers small requests, but its blocks arrive after the timeouts of the gets.
-    #[error("it answers, but its blocks arrive too late")]
+    #[error("it responds, but its blocks arrive too late")]
     LateBlocks,
     /// The node answers that it cannot serve the call now, for example because it is starting.
     #[error("{0}")]
@@ -95,7 +95,7 @@ pub enum FailureCause {
     )]
     TlsRequired,
     /// The node does not have this client's protocol.
-    #[error("it runs another build than this client: {0}")]
+    #[error("it runs a different build than this client: {0}")]
     OtherBuild(String),
     /// A node of another cluster has the address.
     #[error("{0}")]
@@ -376,8 +376,11 @@ mod tests {
             });
         }
         let text = NodeFailures::from_list(failures, None).expect("the list is not empty").to_string();
-        assert!(text.starts_with("node 1 \"host-1\" at 10.0.0.1:7401: no answer in time; node 2"), "{text}");
-        assert!(text.ends_with("10.0.0.4:7401: no answer in time; and 2 more"), "{text}");
+        assert!(
+            text.starts_with("node 1 \"host-1\" at 10.0.0.1:7401: no response in time; node 2"),
+            "{text}"
+        );
+        assert!(text.ends_with("10.0.0.4:7401: no response in time; and 2 more"), "{text}");
         assert_eq!(NodeFailures::from_list(Vec::new(), None), None);
     }
 }

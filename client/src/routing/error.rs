@@ -29,7 +29,7 @@ pub enum RouteError {
         detail: String,
     },
     /// No router answered in time.
-    #[error("no router answered in time: {0}")]
+    #[error("no router responded in time: {0}")]
     Unanswered(NodeFailures),
 }
 

@@ -266,7 +266,7 @@ impl Discovery {
             let discovery = Arc::clone(self);
             tokio::spawn(async move {
                 if let Err(error) = discovery.nodes().await {
-                    tracing::debug!(%error, "cannot refresh the list of nodes");
+                    tracing::debug!(%error, "cannot refresh the node list");
                 }
             });
         }

@@ -30,7 +30,7 @@ pub(super) async fn hand_over(node: &NodeParts, registration: &Registration, dea
     }
     while node.groups.all().iter().any(|group| awaits_successor(node, group)) {
         if Instant::now() >= deadline {
-            tracing::warn!("this node stops before another one has taken its vote");
+            tracing::warn!("this node stops before another voter has replaced it");
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

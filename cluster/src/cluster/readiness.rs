@@ -79,13 +79,13 @@ impl Readiness {
         let role = self.roles.current();
         let control = self.control.read();
         let Some(own_record) = control.node(self.config.node_id) else {
-            return Some("the metadata of the cluster has not arrived yet".into());
+            return Some("the cluster metadata has not arrived yet".into());
         };
 
         // The counter may have advanced since this process started.
         let registered_start_count = own_record.start_count.max(self.config.start_count);
         if self.introductions.start_count() > registered_start_count {
-            return Some("the start counter of the data folder is not registered yet".into());
+            return Some("the data directory's start counter is not registered yet".into());
         }
 
         let mut members_by_group = vec![(GroupId::CONTROL, control.members())];

@@ -146,7 +146,7 @@ impl ClusterRpc for ClusterService {
     ) -> Result<Response<Self::FollowControlStream>, Status> {
         check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
         let Role::Directory(node) = self.0.roles.current() else {
-            return Err(Status::failed_precondition("this node is no working directory node"));
+            return Err(Status::failed_precondition("this node is not a working directory node"));
         };
         node.relay().open_stream(request.get_ref()).map(Response::new)
     }
@@ -158,7 +158,7 @@ impl ClusterRpc for ClusterService {
     ) -> Result<Response<v1::QueryDirectoryResponse>, Status> {
         check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
         let Role::Directory(node) = self.0.roles.current() else {
-            return Err(Status::unavailable("this node is no directory node"));
+            return Err(Status::unavailable("this node is not a directory node"));
         };
         // Boxed, because the future is large and most queries do not wait.
         let answer = Box::pin(node.answer_query(request.into_inner()));

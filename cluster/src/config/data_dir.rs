@@ -75,21 +75,21 @@ pub struct DataDir {
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum IdentityError {
     /// The folder or a file in it cannot be created, read or written.
-    #[error("cannot use the data folder {}: {source}; check --data-dir and its permissions", path.display())]
+    #[error("cannot use the data directory {}: {source}; check --data-dir and its permissions", path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
         source: std::io::Error,
     },
     /// The file system cannot lock the folder, so a second node might use it too.
-    #[error("cannot lock the data folder {}: {source}; mount its file system with locks, on Lustre with the option flock", path.display())]
+    #[error("cannot lock the data directory {}: {source}; mount its file system with locks, on Lustre with the option flock", path.display())]
     Lock { path: PathBuf, source: std::io::Error },
     /// Another process uses the folder.
-    #[error("the data folder {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
+    #[error("the data directory {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
     InUse { path: PathBuf },
     /// A newer program wrote the folder.
     #[error(
-        "the data folder {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}", path.display()
+        "the data directory {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}", path.display()
     )]
     NewerFormat {
         path: PathBuf,
@@ -98,8 +98,8 @@ pub enum IdentityError {
     },
     /// A build from before the first release wrote the folder.
     #[error(
-        "the data folder {} was written by an earlier build, and was not changed: keep a build from before commit 98b17ebd. \
-         To start without the cached blocks and the settings of its cluster, empty the folder and any slabs of --nvme-slab",
+        "the data directory {} was written by an earlier build, and was not changed: keep a build from before commit 98b17ebd. \
+         To start without the cached blocks and its cluster's settings, empty the data directory and any slabs of --nvme-slab",
         path.display()
     )]
     EarlierBuild { path: PathBuf },
@@ -112,8 +112,8 @@ pub enum IdentityError {
     },
     /// `identity.json` is missing although the folder has the metadata of a member.
     #[error(
-        "{} is missing, but the folder has the metadata of a cluster member; restore the file from a backup of this \
-         build, or empty the folder: with --join the node joins again as a new one", path.display()
+        "{} is missing, but the data directory has the metadata of a cluster member; restore the file from a backup of this \
+         build, or empty the data directory: with --join the node joins again as a new one", path.display()
     )]
     IdentityMissing { path: PathBuf },
     /// The metadata is missing although the node may have voted.
@@ -127,7 +127,7 @@ pub enum IdentityError {
     },
     /// The folder belongs to another node.
     #[error(
-        "the data folder {} belongs to node {found:?}, not {wanted:?}; use the folder of {wanted:?}, or omit \
+        "the data directory {} belongs to node {found:?}, not {wanted:?}; use the data directory of {wanted:?}, or omit \
          --name",
         path.display()
     )]
@@ -140,7 +140,7 @@ pub enum IdentityError {
     },
     /// The folder belongs to another cluster.
     #[error(
-        "the data folder {} belongs to cluster {found}, not {wanted}; correct --cluster-id or use another \
+        "the data directory {} belongs to cluster {found}, not {wanted}; correct --cluster-id or use another \
          --data-dir",
         path.display()
     )]
@@ -153,7 +153,7 @@ pub enum IdentityError {
     },
     /// The folder belongs to a cluster with another name.
     #[error(
-        "the data folder {} belongs to a cluster with the name \"{found}\", not \"{wanted}\"; the name of a cluster \
+        "the data directory {} belongs to a cluster with the name \"{found}\", not \"{wanted}\"; the name of a cluster \
          cannot change: correct --cluster-name or use another --data-dir",
         path.display()
     )]
@@ -578,7 +578,7 @@ mod tests {
             std::fs::write(root.path().join(LOCK_FILE), "").expect("written");
             let error = DataDir::open(root.path(), None, "a", None).expect_err("an earlier build");
             assert!(matches!(error, IdentityError::EarlierBuild { .. }), "{error}");
-            assert!(error.to_string().contains("empty the folder"), "{error}");
+            assert!(error.to_string().contains("empty the data directory"), "{error}");
             assert_eq!(std::fs::read_to_string(&file).expect("the identity"), content);
             assert_eq!(std::fs::read_dir(root.path()).expect("the folder").count(), 2);
         }

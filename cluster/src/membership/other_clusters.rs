@@ -107,7 +107,7 @@ impl OtherClusters {
         let member = self.preceding.current().or_else(|| self.confirmed.current())?;
         Some(format!(
             "there are two clusters with one name, and this one does not serve because of {member}; correct --join, or \
-             restart the nodes of the wrong cluster with empty data folders"
+             restart the nodes of the wrong cluster with empty data directories"
         ))
     }
 

@@ -106,7 +106,7 @@ fn a_removed_node_leaves_all_groups_and_cannot_rejoin() {
     send_pre_vote(2).unwrap();
     let refused = try_join(&members[0], 3, |_| ()).map(|_| ()).unwrap_err();
     assert!(
-        matches!(&refused, JoinError::Refused { detail, .. } if detail.contains("empty data folder")),
+        matches!(&refused, JoinError::Refused { detail, .. } if detail.contains("empty data directory")),
         "{refused}"
     );
     // With an empty folder it is a new node.

@@ -12,7 +12,7 @@ pub const OPEN_FILES_MIN: u64 = 10 * CONNECTIONS_MAX as u64;
 pub fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "cannot raise the open file limit");
     }
     // A limit between this one and `OPEN_FILES_MIN` serves hundreds of clients, and `hearth doctor` reports it.
     if let Some(open_files_max) = getrlimit(Resource::Nofile).current
@@ -20,7 +20,7 @@ pub fn raise_open_file_limit() {
     {
         tracing::warn!(
             open_files_max,
-            "the limit of open files is low, so few clients can connect; raise it to {OPEN_FILES_MIN} (ulimit -n, \
+            "the open file limit is low, so few clients can connect; raise it to {OPEN_FILES_MIN} (ulimit -n, \
              LimitNOFILE)"
         );
     }

@@ -62,7 +62,7 @@ impl Tls {
         let chain = connection.peer_certificates().unwrap_or_default().to_vec();
         let role = chain.first().map(CertificateRole::from_certificate);
         if role != Some(Ok(CertificateRole::Node)) {
-            let problem = "lacks the role of a node; issue one with the URI hearth://node";
+            let problem = "does not have the node role; issue one with the URI hearth://node";
             let refusal = CertificateRefusal { subject: NODE_CERTIFICATE, problem };
             self.0.warnings.warn(refusal, address);
             return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));

@@ -152,7 +152,7 @@ struct ParsedFiles {
 pub enum TlsError {
     /// The file cannot be read.
     #[error(
-        "cannot read {}: {error}; the folder must contain ca.crt, tls.crt and tls.key, and the user of this process must be \
+        "cannot read {}: {error}; the directory must contain ca.crt, tls.crt and tls.key, and the user of this process must be \
          allowed to read them",
         path.display()
     )]

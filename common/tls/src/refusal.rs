@@ -108,7 +108,7 @@ impl Tls {
                 .own_problem()
                 .unwrap_or("is not valid at the time of the peer; compare the clocks of the hosts"),
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                "is not signed by an authority in ca.crt of the peer; issue one with the authority of the cluster"
+                "is not signed by an authority in ca.crt of the peer; issue one with the cluster's authority"
             }
             AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
@@ -130,10 +130,10 @@ pub(crate) fn explain(error: &rustls::Error) -> &'static str {
             "is not valid yet; compare the clocks of the hosts"
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "is not signed by an authority in ca.crt; issue one with the authority of the cluster"
+            "is not signed by an authority in ca.crt; issue one with the cluster's authority"
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            "lacks the DNS name \"hearth\"; issue one with this name and the URI hearth://node"
+            "does not have the DNS name \"hearth\"; issue one with this name and the URI hearth://node"
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             "has the wrong extended key usage; issue one with clientAuth, and for a node also with serverAuth"

@@ -50,7 +50,7 @@ pub enum RoleError {
     MissingUri,
     /// The certificate has URIs, but none that names a role.
     #[error(
-        "the certificate has the URI {0:?}, which is no role: issue one with {NODE_URI}, {OPERATOR_URI}, {ROUTER_URI}, \
+        "the certificate has the URI {0:?}, which is not a role: issue one with {NODE_URI}, {OPERATOR_URI}, {ROUTER_URI}, \
          {READER_URI} or {TENANT_URI_PREFIX}NAME"
     )]
     UnknownUri(String),

@@ -19,7 +19,7 @@ pub enum ConnectError {
     #[error("the RDMA device could not establish a connection")]
     NoRdma(#[source] VerbsError),
     /// The deadline passed before the node had answered.
-    #[error("the node did not answer by the deadline")]
+    #[error("the node did not respond by the deadline")]
     DeadlineExceeded,
     /// The node refused the connection.
     #[error("the node refused the connection: {reason} ({text})")]
@@ -81,7 +81,7 @@ pub enum ConnectionError {
     #[error("the peer sent a frame that is not allowed at this point")]
     Unexpected,
     /// The peer sent an answer that fits no request.
-    #[error("the peer sent an answer that fits no request")]
+    #[error("the peer sent a response that matches no request")]
     ProtocolViolation(#[from] ProtocolViolation),
     /// This end refused the peer.
     #[error("the peer was refused: {}", .0.reason)]

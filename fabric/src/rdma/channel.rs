@@ -48,7 +48,7 @@ pub(super) enum ChannelError {
     #[error("the connection failed: {0}")]
     Work(WorkError),
     /// The peer violated the protocol of messages and credits.
-    #[error("the peer violated the protocol of messages and credits")]
+    #[error("the peer violated the message and credit protocol")]
     ProtocolViolation,
     /// The device was removed.
     #[error("the device was removed")]

@@ -41,13 +41,13 @@ pub trait OutcomeSink {
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ProtocolViolation {
     /// The answer refers to a request that was never sent.
-    #[error("the peer answered request {0}, which was never sent")]
+    #[error("the peer responded to request {0}, which was never sent")]
     UnknownRequest(u64),
     /// The type of the answer does not fit the request.
-    #[error("the peer's answer to request {0} has the wrong type")]
+    #[error("the peer's response to request {0} has the wrong type")]
     WrongKind(u64),
     /// The answer refers to a block that the request does not have, or that was answered before.
-    #[error("the peer answered block {index} of request {request_id}, which awaits no answer")]
+    #[error("the peer sent an unexpected response for block {index} of request {request_id}")]
     UnexpectedBlock {
         request_id: u64,
         /// Index of the block.
@@ -61,7 +61,7 @@ pub enum ProtocolViolation {
         index: u32,
     },
     /// The answer has another number of keys than the request.
-    #[error("the peer's answer to request {0} has the wrong number of keys")]
+    #[error("the peer's response to request {0} has the wrong number of keys")]
     WrongCount(u64),
 }
 

@@ -56,7 +56,7 @@ impl ShmRequest {
                 // No get waits for the pages. The node sends blocks through the socket until they exist.
                 tokio::task::spawn_blocking(move || {
                     if let Err(error) = bounce::mark_pages(buffer.as_fd()) {
-                        tracing::warn!(%error, "blocks of the node on this host pass through its socket, which is slower");
+                        tracing::warn!(%error, "the local node's blocks pass through its socket, which is slower");
                     }
                     drop(close_on_fork);
                     drop(report_end_on_drop);

@@ -102,7 +102,7 @@ impl Drop for SocketFile {
     fn drop(&mut self) {
         for path in [&self.path, &self.path.with_extension(CONTROL_EXTENSION)] {
             if let Err(error) = fs::remove_file(path) {
-                tracing::debug!(%error, path = %path.display(), "fabric: a file of the socket could not be removed");
+                tracing::debug!(%error, path = %path.display(), "fabric: a socket file could not be removed");
             }
         }
     }

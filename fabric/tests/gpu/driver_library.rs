@@ -61,7 +61,7 @@ fn a_stub_without_a_driver_is_named_as_the_cause() {
     // Many images add this link, to build programs without a GPU.
     symlink("libcuda.so", stubs.path().join("libcuda.so.1")).expect("the folder is writable");
     let output = open_with(&[stubs.path()]);
-    assert!(output.contains("remove its folder `stubs` from LD_LIBRARY_PATH"), "{output}");
+    assert!(output.contains("remove its `stubs` directory from LD_LIBRARY_PATH"), "{output}");
 }
 
 #[test]

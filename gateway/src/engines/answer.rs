@@ -170,7 +170,7 @@ impl OutputStream {
             let output_field = if self.protocol == Protocol::Completions { "text" } else { "message" };
             let has_output_field = !body["choices"][0][output_field].is_null();
             if !has_output_field || !self.has_finished {
-                let problem = format!("sent an answer without a `{output_field}` and a `finish_reason`");
+                let problem = format!("sent a response without a `{output_field}` and a `finish_reason`");
                 return Err(self.request.engine.failed(problem));
             }
         }
@@ -190,10 +190,10 @@ impl OutputStream {
                 // An engine aborts all requests when it pauses or shuts down, so the request is not the cause.
                 Some("abort") => {
                     return Err(
-                        engine.error(ErrorKind::EngineDisconnected, "stopped within an answer (abort)")
+                        engine.error(ErrorKind::EngineDisconnected, "stopped during a response (abort)")
                     );
                 }
-                Some("error") => return Err(engine.failed("stopped within an answer (error)")),
+                Some("error") => return Err(engine.failed("stopped during a response (error)")),
                 Some(_) => self.has_finished = true,
                 None => {}
             }
@@ -218,7 +218,7 @@ impl OutputStream {
             let Some(data) = line.strip_prefix("data:") else { continue };
             return match data.trim() {
                 "[DONE]" if self.has_finished => Ok(None),
-                "[DONE]" => Err(engine.failed("ended an answer without a `finish_reason`")),
+                "[DONE]" => Err(engine.failed("ended a response without a `finish_reason`")),
                 json if has_more_values(json.as_bytes(), JSON_VALUES_MAX) => {
                     Err(ApiError::answer_too_large(format_args!("{JSON_VALUES_MAX} values in one event")))
                 }
@@ -274,7 +274,7 @@ impl OutputStream {
                     Ok(0) => return Ok(()),
                     Ok(_) => reserve(memory.as_mut(), body.len())?,
                     Err(error) => {
-                        let problem = format!("sent an invalid answer: {error}");
+                        let problem = format!("sent an invalid response: {error}");
                         return Err(engine.error(ErrorKind::EngineDisconnected, problem));
                     }
                 }
@@ -292,7 +292,7 @@ impl OutputStream {
     }
 
     fn invalid_answer(&self, problem: impl Display) -> ApiError {
-        self.request.engine.failed(format_args!("sent an invalid answer: {problem}"))
+        self.request.engine.failed(format_args!("sent an invalid response: {problem}"))
     }
 
     /// Reads the next line of a streamed answer. Fails if the engine has been stalled for too long, or has sent no chunk
@@ -304,19 +304,17 @@ impl OutputStream {
             line = self.lines.next() => line,
             () = engine.abandoned.notified() => return Err(engine.stall_error()),
             () = tokio::time::sleep_until(silence_end), if self.last_part_at.is_some() => {
-                return Err(engine.failed(format_args!("sent no part of its answer for {} s", SILENCE_MAX.as_secs())));
+                return Err(engine.failed(format_args!("sent no response data for {} s", SILENCE_MAX.as_secs())));
             }
         };
         match line {
             Some(Ok(line)) => Ok(line),
-            Some(Err(LinesCodecError::Io(error))) => {
-                Err(engine
-                    .error(ErrorKind::EngineDisconnected, format_args!("failed within an answer: {error}")))
-            }
+            Some(Err(LinesCodecError::Io(error))) => Err(engine
+                .error(ErrorKind::EngineDisconnected, format_args!("failed during a response: {error}"))),
             Some(Err(LinesCodecError::MaxLineLengthExceeded)) => {
                 Err(ApiError::answer_too_large(format_args!("{EVENT_BYTES_MAX} bytes in one event")))
             }
-            None => Err(engine.failed("ended the connection within an answer")),
+            None => Err(engine.failed("closed the connection during a response")),
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{Engine, EngineRank};
 const RANKS_MAX: usize = 1_024;
 /// No rank has a queue of this length. Such a report is ignored, because it would limit an engine that may be idle.
 const ABSURD_QUEUE_REQUESTS: u64 = 1 << 20;
-pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
+pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no tool call parser, so agents cannot use it; start it with \
     --tool-call-parser NAME, and vLLM also with --enable-auto-tool-choice";
 
 /// The settings of an engine on which its requests depend.

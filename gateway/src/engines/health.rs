@@ -130,7 +130,7 @@ impl Engine {
         health.silent_since = Instant::now();
         if health.is_stalled {
             health.is_stalled = false;
-            tracing::info!(engine = self.name, "the engine computes again");
+            tracing::info!(engine = self.name, "the engine makes progress again");
         }
     }
 
@@ -228,7 +228,7 @@ impl Engine {
         let health = &mut self.state().health;
         if !health.is_stalled && health.silent_since == silent_since {
             health.is_stalled = true;
-            tracing::warn!(engine = self.name, "the engine computes nothing although it has requests");
+            tracing::warn!(engine = self.name, "the engine has requests but makes no progress");
         }
     }
 

@@ -294,7 +294,7 @@ impl Engine {
             return Ok(None);
         }
         ensure!(status != StatusCode::UNAUTHORIZED, "it needs another API key; set --engine-key");
-        ensure!(status.is_success(), "{path} has the status {status}");
+        ensure!(status.is_success(), "{path} returned the status {status}");
         Ok(Some(String::from_utf8(body)?))
     }
 
@@ -312,7 +312,7 @@ impl Engine {
         };
         tokio::time::timeout(QUERY_TIMEOUT, answer)
             .await
-            .with_context(|| format!("{path} does not answer"))?
+            .with_context(|| format!("{path} does not respond"))?
     }
 
     /// Begins a request for a path of the engine, with the headers that all requests have.

@@ -73,7 +73,7 @@ impl Resolver {
                 Ok(resolved) => {
                     self.last_answers.insert(engine.url.clone(), resolved);
                 }
-                Err(error) => tracing::warn!(%engine, %error, "cannot resolve the name of engines"),
+                Err(error) => tracing::warn!(%engine, %error, "cannot resolve an engine's host name"),
             }
             if let Some(resolved) = self.last_answers.get(&engine.url) {
                 all_engines.extend_from_slice(resolved);

@@ -107,7 +107,7 @@ impl FollowedEngine {
         let settings = self.settings.clone();
         let drained = async {
             removed.cancelled().await;
-            tracing::info!(engine = engine.name, "an engine has left the settings");
+            tracing::info!(engine = engine.name, "an engine was removed from the settings");
             let current = Arc::clone(&settings.borrow());
             fleet.remove_engine(&engine, current.ranks);
             // A request that was just placed on the engine may not have been sent yet.
@@ -149,7 +149,7 @@ impl FollowedEngine {
                     }
                     if failures == FAILURES_MAX {
                         self.engine.set_up(false);
-                        self.report(Some(format!("it does not answer: {error:#}")));
+                        self.report(Some(format!("it does not respond: {error:#}")));
                     }
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
@@ -178,7 +178,7 @@ impl FollowedEngine {
             for model in models.iter().filter(|model| model.parent.is_none()) {
                 let reporting = self.report_to_router(hearth, &model.id);
                 if let Some(Err(error)) = self.removed.run_until_cancelled(reporting).await {
-                    tracing::debug!(engine = self.engine.name, %error, "the router has not received the report of the engine");
+                    tracing::debug!(engine = self.engine.name, %error, "the router has not received the engine's report");
                 }
             }
         }
@@ -299,7 +299,7 @@ impl FollowedEngine {
         let fallback =
             if check.can_tokenize() { "asks the engine's /tokenize" } else { "places requests by session" };
         self.engine.advise(&format!(
-            "the gateway {fallback}, because it cannot use the files of the model {model}: {problem}. Answers are not \
+            "the gateway {fallback}, because it cannot use the files of the model {model}: {problem}. Outputs are not \
              affected. For faster placement, put the engine's tokenizer and chat template into --model-folder"
         ));
     }

@@ -68,13 +68,13 @@ impl EngineServing {
         let are_comparable = self.check.can_tokenize() && other.check.can_tokenize();
         if are_comparable && self.check.engine_tokens != other.check.engine_tokens {
             self.engine.advise(
-                "the engine renders other prompts than another engine of its model, so they answer differently and \
+                "the engine renders prompts differently from another engine of its model, so their outputs differ and they \
                  share no blocks; give all of them the same --chat-template",
             );
         }
         if self.context_tokens != other.context_tokens {
             self.engine.advise(
-                "the engine has another context window than another engine of its model; clients see the smallest one, \
+                "the engines of this model have different context windows; clients see the smallest one, \
                  and longer prompts go to the engines in which they fit",
             );
         }

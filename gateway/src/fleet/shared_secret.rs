@@ -33,10 +33,10 @@ impl SharedSecret {
             Ok(secret) if secret == self.current() => {}
             Ok(secret) => {
                 *self.current.write() = secret;
-                tracing::info!("the default salts of tenants now derive from the cluster's secret");
+                tracing::info!("the default tenant salts now derive from the cluster's secret");
             }
             Err(error) if may_warn => tracing::warn!(
-                "the default salts of tenants are random until the cluster's secret can be read, so other gateways do \
+                "the default tenant salts are random until the cluster's secret can be read, so other gateways do \
                  not find their blocks: {error}"
             ),
             Err(_) => {}

@@ -310,12 +310,12 @@ impl EngineRequest {
         if let Some(AnswerItem::Text(text)) = answer.items.first()
             && text.contains("</think>")
         {
-            engine.advise("an answer has `</think>` in its text; if the model reasons, start the engine with --reasoning-parser NAME");
+            engine.advise("a response has `</think>` in its text; if the model reasons, start the engine with --reasoning-parser NAME");
         }
         let is_vllm_chat = !engine.traits().is_sglang && self.request.protocol.has_conversation();
         if is_vllm_chat && usage.is_object() && usage["prompt_tokens_details"].is_null() {
             engine.advise(
-                "answers report no cached tokens; start the engine with --enable-prompt-tokens-details",
+                "responses report no cached tokens; start the engine with --enable-prompt-tokens-details",
             );
         }
     }
@@ -338,7 +338,7 @@ impl EngineRequest {
         self.turn.update_findings(|findings| findings.source = findings.source.max(next_source));
         engine.record_misprediction();
         engine.advise(
-            "a prompt had another number of tokens than the gateway predicted. Answers are not affected. Such sessions \
+            "a prompt's token count differed from the gateway's prediction. Outputs are not affected. Such sessions \
              use the engine's /tokenize, or stay on their engines",
         );
     }

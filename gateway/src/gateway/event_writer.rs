@@ -91,8 +91,8 @@ impl EventWriter {
         self.remaining_wait = self.remaining_wait.saturating_sub(began.elapsed());
         match sent {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_closed)) => Err(client_error("the client has gone")),
-            Err(_timeout) => Err(client_error("the client reads the answer too slowly")),
+            Ok(Err(_closed)) => Err(client_error("the client has disconnected")),
+            Err(_timeout) => Err(client_error("the client reads the response too slowly")),
         }
     }
 

@@ -95,7 +95,7 @@ impl FromStr for ModelAlias {
             Some((pattern, model)) if !pattern.is_empty() && !model.is_empty() => {
                 Ok(Self { pattern: pattern.into(), model: model.into() })
             }
-            _ => Err(format!("{text:?} is no alias; write PATTERN=MODEL, such as *haiku*=small")),
+            _ => Err(format!("{text:?} is not an alias; write PATTERN=MODEL, such as *haiku*=small")),
         }
     }
 }

@@ -415,7 +415,7 @@ impl Predictor<'_> {
         match tokio::runtime::Handle::current().block_on(tokenizing) {
             Ok(tokens) => EngineTokens::Received(tokens),
             Err(error) if error.kind == ErrorKind::Overloaded => {
-                engine.advise("/tokenize did not answer in time, so such sessions stay on their engines; set --model-folder");
+                engine.advise("/tokenize did not respond in time, so such sessions stay on their engines; set --model-folder");
                 EngineTokens::Late
             }
             Err(_) => EngineTokens::Unavailable,

@@ -192,7 +192,7 @@ impl Gateway {
         let orders_tools = policy.rewrites;
         let turn = sessions.begin_turn(&session, parent.as_deref(), &mut request, orders_tools);
         if let Some(changed) = &turn.origin.changed {
-            tracing::info!(session, %changed, "the prompt of a session does not begin like the previous one");
+            tracing::info!(session, %changed, "a session's prompt does not start like the previous one");
             metrics::counter!("hearth_gateway_prefix_changes_total", "part" => changed.kind()).increment(1);
         }
         let omitted_media = OmittedMedia::of(&request.conversation);
@@ -362,7 +362,7 @@ fn check_sizes(conversation: &Conversation) -> Result<(), ApiError> {
     }
     if bytes > PROMPT_BYTES_MAX || values > ARGUMENT_VALUES_MAX {
         let message = format!(
-            "the arguments of tool calls have {bytes} bytes and {values} values; send at most {PROMPT_BYTES_MAX} and {ARGUMENT_VALUES_MAX}"
+            "the tool call arguments have {bytes} bytes and {values} values; send at most {PROMPT_BYTES_MAX} and {ARGUMENT_VALUES_MAX}"
         );
         return Err(ApiError { message, kind: ErrorKind::TooLarge });
     }

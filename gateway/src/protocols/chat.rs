@@ -70,7 +70,7 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
         && answer_count != 1
     {
         return Err(ApiError::invalid(
-            "`n` is not 1 although a tool is `custom`; send one request for each answer",
+            "`n` is not 1 although a tool is `custom`; send one request for each choice",
         ));
     }
     read_tool_choice(fields.take("tool_choice"), request)
@@ -96,9 +96,7 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     let parts = parse_content(content)?;
     let calls = fields.list("tool_calls")?;
     if role != "assistant" && !calls.is_empty() {
-        return Err(ApiError::invalid(
-            "only a message of the assistant may have `tool_calls`; change its role",
-        ));
+        return Err(ApiError::invalid("only an assistant message may have `tool_calls`; change its role"));
     }
     let contents = match role.as_str() {
         "system" | "developer" => vec![ItemContent::System(parts)],

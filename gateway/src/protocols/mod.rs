@@ -443,7 +443,7 @@ impl ApiError {
     /// The error for an answer that exceeds a `limit`, such as "64 bytes".
     pub(crate) fn answer_too_large(limit: impl std::fmt::Display) -> Self {
         let message = format!(
-            "the request has an answer of more than {limit}; ask for fewer choices, inputs, tokens or log probabilities"
+            "the response has more than {limit}; ask for fewer choices, inputs, tokens or log probabilities"
         );
         Self { message, kind: ErrorKind::AnswerTooLarge }
     }
@@ -455,7 +455,7 @@ impl ApiError {
 
     /// The error for media in a message of the assistant, which is translated to text.
     fn media_of_assistant() -> Self {
-        Self::invalid("a message of the assistant has an image or other media; send them as the user")
+        Self::invalid("an assistant message has an image or other media; send them as the user")
     }
 
     /// The status code of a response with this error.
@@ -533,13 +533,13 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
         return Ok(Part::Text(text));
     }
     let Value::Object(mut part) = part else {
-        return Err(ApiError::invalid(format!("a part of a content is {part}; send an object with a type")));
+        return Err(ApiError::invalid(format!("a content part is {part}; send an object with a type")));
     };
     let text = match part.shift_remove("text") {
         Some(Value::String(text)) => Some(text),
         None | Some(Value::Null) => None,
         Some(other) => {
-            return Err(ApiError::invalid(format!("the text of a content is {other}; send a string")));
+            return Err(ApiError::invalid(format!("a content's text is {other}; send a string")));
         }
     };
 
@@ -547,9 +547,7 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
     if is_media(&part) {
         // Clients with one structure for all kinds of parts send an empty text.
         if text.is_some_and(|text| !text.is_empty()) {
-            return Err(ApiError::invalid(
-                "a part of a content has both text and media; send them as two parts",
-            ));
+            return Err(ApiError::invalid("a content part has both text and media; send them as two parts"));
         }
         return Ok(parse_media(part));
     }

@@ -102,7 +102,7 @@ async fn run() -> anyhow::Result<()> {
 
     tokio::select! {
         () = http_server(public_tls, memory_bytes).serve(listener, routes(state), refuse_connections) => Ok(()),
-        () = end_requests.cancelled() => anyhow::bail!("the process ends before all requests were complete"),
+        () = end_requests.cancelled() => anyhow::bail!("the process exits before all requests are complete"),
     }
 }
 
@@ -184,7 +184,7 @@ async fn drain(
     }
 
     refuse_connections.cancel();
-    tracing::info!("waiting for the running requests; another signal ends them");
+    tracing::info!("waiting for the running requests; another signal cancels them");
     tokio::select! {
         () = tokio::time::sleep(DRAIN_MAX) => {}
         _ = signals.wait() => {}

@@ -106,7 +106,7 @@ fn reload_keys(gateway: &Gateway, current: &Settings) {
 fn report_changes_that_need_a_restart(started_with: &Settings, new: &Settings) {
     let keys = new.sources.changed_keys(&started_with.sources, FIXED);
     if !keys.is_empty() {
-        tracing::warn!("changes of these settings need a restart: {}", keys.join(", "));
+        tracing::warn!("changes to these settings need a restart: {}", keys.join(", "));
     }
     if new.listen_tls_dir.is_some() != started_with.listen_tls_dir.is_some() {
         tracing::warn!("turning TLS on or off with `listen_tls_dir` needs a restart");

@@ -225,7 +225,7 @@ impl Tenants {
         let file = KeyFile::read(&tenant.settings.keys).with_context(advice)?;
         let keys = file.digests().with_context(advice)?;
         if keys.is_empty() {
-            tracing::warn!(tenant = name, "the file of a tenant has no keys, so its clients are refused");
+            tracing::warn!(tenant = name, "a tenant's key file has no keys, so its clients are refused");
         }
 
         for key in keys {

@@ -21,7 +21,7 @@ pub enum FrameError {
         given: u16,
     },
     /// The checksum of the header does not match.
-    #[error("the checksum of the frame header does not match: reconnect")]
+    #[error("the frame header checksum does not match: reconnect")]
     HeaderCrc,
     /// The frame kind is not defined in this version.
     #[error("frame kind {0} is unknown")]
@@ -43,7 +43,7 @@ pub enum FrameError {
         len: u32,
     },
     /// The checksum of the body does not match.
-    #[error("the checksum of the frame body does not match: reconnect")]
+    #[error("the frame body checksum does not match: reconnect")]
     BodyCrc,
     /// A field has a value that this version does not define.
     #[error("a {kind:?} frame has an invalid value in the field {field}")]

@@ -31,7 +31,7 @@ pub enum BlockStatus {
     #[error("the location is from before the node's latest registration: look it up again")]
     Stale = 6,
     /// The request exceeds a limit of the protocol.
-    #[error("the request exceeds a limit of the protocol")]
+    #[error("the request exceeds a protocol limit")]
     BadRequest = 7,
     /// The block is longer than the peer accepts.
     #[error("the block is longer than the node accepts")]
@@ -46,7 +46,7 @@ pub enum BlockStatus {
     #[error("the node is shutting down")]
     ShuttingDown = 11,
     /// The connection ended before an answer arrived. Whether a put took effect is unknown.
-    #[error("the connection ended before the answer arrived")]
+    #[error("the connection ended before the response arrived")]
     Disconnected = 12,
     /// The copy ranks below the block that the node would evict for it. A put of a client never has this status.
     #[error("the node is full of more valuable blocks")]

@@ -67,7 +67,7 @@ class ChangedWeightsError(UnknownWeightsError):
     """The files of a checkpoint have changed while an engine has read them."""
 
     def __init__(self) -> None:
-        super().__init__("its files have changed since the engine began to read them")
+        super().__init__("its files have changed since the engine started to read them")
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ def identify_checkpoint(
             files = dict(_files_below(local.root))
             weight_files = {name: path for name, path in files.items() if _matches(name, WEIGHT_FILES)}
         if not weight_files:
-            raise UnknownWeightsError("its folder has no files with weights")
+            raise UnknownWeightsError("its directory has no weight files")
 
         digests = _digest_files(files)
         tensors: set[str] = set()
@@ -188,7 +188,7 @@ def _find_checkpoint(model: str, revision: str | None, download_dir: str | None)
 
     # A model of Hugging Face with the same name may have other weights.
     if _uses_modelscope():
-        raise UnknownWeightsError("it is named on ModelScope; download it first, and give the engine its folder")
+        raise UnknownWeightsError("it is named on ModelScope; download it first, and give the engine its directory")
 
     # The engine may have resolved the revision on the hub.
     revision = str(getattr(revision, "resolved", None) or revision or "main")
@@ -229,7 +229,7 @@ def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
             entry_count += 1
             # This limit also ends a cycle of symbolic links.
             if entry_count > FILES_MAX:
-                raise UnknownWeightsError(f"its folder has more than {FILES_MAX} files")
+                raise UnknownWeightsError(f"its directory has more than {FILES_MAX} files")
             if path.is_dir() and not _matches(path.name, HARMLESS_FOLDERS):
                 folders.append(path)
             elif path.is_file() and not _matches(path.name, HARMLESS_FILES):

@@ -25,7 +25,7 @@ COMPUTED_NAN = EngineProblem(
 NO_NAN_CHECK = EngineProblem(
     "sharing",
     "it stores no pages, because Hearth cannot check its forward passes for NaN",
-    "look for a warning of Hearth in its log, and call /flush_cache",
+    "look for a warning from Hearth in its log, and call /flush_cache",
 )
 
 _checks: "WeakSet[NanCheck]" = WeakSet()

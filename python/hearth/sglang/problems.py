@@ -21,8 +21,8 @@ RESERVATION_GUARD = Guard("SGLang", consequence="reserves no GPU memory for Hear
 TOKENS_GUARD = Guard("SGLang", consequence="does not count its prompt tokens")
 LOAD_GUARD = Guard("SGLang", consequence="does not report its load")
 ENGINE_ID_GUARD = Guard("SGLang", consequence="cannot be recognized by hearth-gateway")
-EVENTS_GUARD = Guard("SGLang", consequence="does not show its own cache to the router")
-DYNAMO_GUARD = Guard("SGLang", consequence="shows its own cache to Dynamo only with --kv-events-port 0.0.0.0:PORT")
+EVENTS_GUARD = Guard("SGLang", consequence="does not report its prefix cache to the router")
+DYNAMO_GUARD = Guard("SGLang", consequence="reports its prefix cache to Dynamo only with --kv-events-port 0.0.0.0:PORT")
 PATCH_GUARDS = CONTROL_GUARD, RESERVATION_GUARD, TOKENS_GUARD, LOAD_GUARD, ENGINE_ID_GUARD, EVENTS_GUARD, DYNAMO_GUARD
 
 DEFAULT_PORT = 30_000

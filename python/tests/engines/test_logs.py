@@ -93,7 +93,7 @@ def test_a_cause_that_changes_during_an_outage_is_named(caplog):
         assert not any(client.put_from(KEYS, BLOCKS))
         wait_for_line(caplog, OUTAGE, "connection refused")
         with socket.create_server(("127.0.0.1", port)):
-            wait_for_line(caplog, "still serves no block", f"127.0.0.1:{port}: no answer in time")
+            wait_for_line(caplog, "still serves no block", f"127.0.0.1:{port}: no response in time")
 
 
 def test_a_wrong_port_names_the_right_one(node, caplog):
@@ -133,7 +133,7 @@ def test_a_node_of_another_build_is_named(walled_node, caplog):
         threading.Thread(target=answer_as_another_build, args=(listener,), daemon=True).start()
         line = outage_line(walled_node.addr, caplog, address)
         listener.shutdown(socket.SHUT_RDWR)
-    assert f'node 1 "walled" at {address}: it runs another build' in line and "version 999" in line
+    assert f'node 1 "walled" at {address}: it runs a different build' in line and "version 999" in line
 
 
 def test_a_failed_node_is_logged_although_another_one_serves(node, caplog):

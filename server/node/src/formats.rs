@@ -71,7 +71,7 @@ pub fn check_membership_formats(data_dir: &Path) -> Result<(), FormatError> {
 fn from_later_build(data_dir: &Path, cause: &dyn std::error::Error) -> FormatError {
     let version = match DataDir::last_version(data_dir) {
         Some(version) if version != OWN_VERSION => {
-            format!("Hearth {version}, which has last opened the folder")
+            format!("Hearth {version}, which last opened the data directory")
         }
         _ => format!("a later build than this one of Hearth {OWN_VERSION}"),
     };

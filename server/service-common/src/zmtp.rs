@@ -72,7 +72,7 @@ pub enum ZmtpError {
     Io(#[from] io::Error),
     #[error("the peer closed the connection")]
     Closed,
-    #[error("the peer did not answer in time")]
+    #[error("the peer did not respond in time")]
     Timeout,
     #[error("the peer does not support ZMTP 3 without authentication")]
     Greeting,

@@ -38,7 +38,7 @@ pub enum OpenError {
     /// The index has a format from before the first released one.
     #[error(
         "the store at {dir} has format {found} of an earlier build, and was not changed: {remedy}. To start without its \
-         cached blocks, empty that folder, and delete or wipe slabs outside of it"
+         cached blocks, empty that directory, and delete or wipe slabs outside of it"
     )]
     EarlierFormat {
         /// The folder of the NVMe tier.
@@ -51,7 +51,7 @@ pub enum OpenError {
     /// A build from before the formats were numbered anew wrote the index or a slab. Nothing was changed.
     #[error(
         "{path} was written by an earlier build of Hearth, and was not changed: keep a build from before commit 217a377a. \
-         To start without its cached blocks, empty the folder {dir}, and delete or wipe slabs outside of it"
+         To start without its cached blocks, empty the directory {dir}, and delete or wipe slabs outside of it"
     )]
     EarlierBuild {
         /// The folder of the index, or the file or device of the slab.
@@ -62,7 +62,7 @@ pub enum OpenError {
     /// The store was created with extents of another size.
     #[error(
         "the store at {dir} has extents of {found} bytes, the configuration has {configured}: restore the \
-         old value, or delete the folder and the slabs, which hold nothing but cached blocks"
+         old value, or delete that directory and the slabs, which hold nothing but cached blocks"
     )]
     ExtentBytesChanged {
         /// The folder of the NVMe tier.

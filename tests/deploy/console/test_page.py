@@ -129,7 +129,7 @@ def test_chart_shows_the_hit_rate_at_other_capacities(used: list[ConsoleNode], v
     expect(card.locator(".figure")).to_have_text(["40.0%", "60.0%", "80.0%", "90.0%", "95.0%"])
     expect(card.locator("dl > div").nth(2)).to_have_text("Now80.0% 1.0 TiB")
     expect(card.locator(".line")).to_have_attribute("d", "M0.00,60.00 25.00,40.00 50.00,20.00 75.00,10.00 100.00,5.00h0")
-    expect(card).to_contain_text("The traffic so far has 1.5 TiB of different blocks")
+    expect(card).to_contain_text("The traffic so far has 1.5 TiB of distinct blocks")
     check_accessibility(page, "capacity")
     page.set_viewport_size({"width": 360, "height": 900})
     check_accessibility(page, "capacity-narrow")
@@ -247,12 +247,12 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
     second.resume()
 
     first.kill()
-    expect(problems).to_contain_text("This node does not answer")
+    expect(problems).to_contain_text("This node does not respond")
     expect(page.locator("#summary")).to_contain_text("old")
     expect(page.locator("#nodes")).to_contain_text("node-2")
     check_accessibility(page, "stale")
     first.begin()
-    expect(problems).not_to_contain_text("This node does not answer")
+    expect(problems).not_to_contain_text("This node does not respond")
 
 
 def test_node_without_a_cluster_names_what_it_waits_for(

@@ -58,7 +58,7 @@ def test_numbers_are_unknown_without_a_router_and_a_majority(
     expect(page.locator("#problems")).to_contain_text("has no leader")
     status = expect_same_as_status(page, survivor)
     assert (status["models"], status["blocks"]) == (None, None)
-    expect(page.locator("#problems")).to_contain_text("The router does not answer")
+    expect(page.locator("#problems")).to_contain_text("The router does not respond")
     expect(page.locator("#sections")).not_to_contain_text(re.compile("0 tokens|No prompts yet|no prompts"))
     check_all_screens(page, "unknown")
 

@@ -42,7 +42,7 @@ async fn a_command_waits_for_a_node_without_a_cluster_and_then_names_the_cause()
     let seed = format!("127.0.0.1:{}", free_port());
     let node =
         NodeProcess::start(folder.path().into(), Some(seed), NodeOptions::default()).expect("it starts");
-    wait_not_ready(node.http_port, "no seed answers").await;
+    wait_not_ready(node.http_port, "no seed responds").await;
     let address = node.control_address();
     let status = hearth(&address, &["status"]);
     status.assert_printed(4, "waiting up to 5s");

@@ -104,7 +104,7 @@ fn a_data_folder_that_hearthd_refuses_is_an_error() {
         ("identity.json", r#"{"format": 4}"#, "earlier build"),
         ("identity.json", r#"{"folder_format": 7}"#, "use a later build"),
         ("identity.json", r#"{"folder_format": 7, "last_version": "9.1.0"}"#, "use Hearth 9.1.0"),
-        ("meta/rocksdb/CURRENT", "MANIFEST-000004", "empty the folder"),
+        ("meta/rocksdb/CURRENT", "MANIFEST-000004", "empty the data directory"),
     ] {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let file = folder.path().join(file);
@@ -127,7 +127,7 @@ fn files_and_seeds_that_never_answer_end_at_the_deadline() {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let seed = silent.local_addr().expect("bound");
     doctor("", &format!("--deadline-ms 3000 {} --join {seed}", new_node(folder.path())))
-        .expect("seeds", "error", &format!("no answer from {seed}"))
+        .expect("seeds", "error", &format!("no response from {seed}"))
         .expect_code(1);
 }
 
@@ -153,7 +153,7 @@ async fn a_running_node_its_seeds_and_its_cluster_are_checked() {
         .expect("process", "ok", &format!("process {pid}"))
         .expect("open-files", "warning", "may open 900 files")
         .expect("ports", "ok", "running node")
-        .expect("seeds", "warning", &format!("1 of 2 seeds answer; no answer from {dead}"))
+        .expect("seeds", "warning", &format!("1 of 2 seeds respond; no response from {dead}"))
         .expect("versions", "ok", "")
         .expect("clock-skew", "ok", "")
         .expect("transport", "ok", "uses shm");

@@ -136,7 +136,7 @@ async fn get_does_not_write_a_file_with_missing_blocks() {
     std::fs::write(&copy, "older").expect("writable");
     let run = with_gap(&copy);
     assert_eq!(run.code, Some(3), "{}", run.error);
-    assert!(run.error.contains("left as it was"), "{}", run.error);
+    assert!(run.error.contains("left unchanged"), "{}", run.error);
     assert_eq!(std::fs::read(&copy).expect("the file exists"), b"older");
     let run = with_gap("-");
     assert_eq!(
@@ -232,7 +232,7 @@ async fn status_and_nodes_show_which_processes_run() {
     let status = hearth(&address, &["status", "-o", "json"]);
     assert_eq!(status.code, Some(1), "the exit status shows that a node does not answer");
     assert!(
-        hearth(&address, &["status"]).out.contains("no answer"),
+        hearth(&address, &["status"]).out.contains("no response"),
         "the table names the node that does not answer"
     );
     let silent =

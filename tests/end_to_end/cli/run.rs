@@ -316,7 +316,7 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("-- trtllm-serve m", "add --engine"),
         ("--engine vllm -- bash -lc vllm", "put `hearth run --` into that script"),
         ("--engine vllm -- bash -l -euo pipefail -cx vllm", "put `hearth run --` into that script"),
-        ("--engine dynamo -- python -m dynamo.sglang", "another engine than `-m dynamo.sglang`"),
+        ("--engine dynamo -- python -m dynamo.sglang", "does not match `-m dynamo.sglang`"),
         ("-- python -m dynamo.trtllm", "`python -m dynamo.trtllm` starts no engine"),
         ("-- env HEARTH_REVISION=v2 vllm serve m", "put that variable before `hearth run`"),
         ("-- CUDA_VISIBLE_DEVICES=0 vllm serve m", "put that variable before `hearth run`"),
@@ -338,7 +338,7 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
         ("--addr 10.0.0.1:port -- vllm serve m", "10.0.0.1:port"),
         ("--tls-dir /missing -- vllm serve m", "/missing"),
         ("--linker -- vllm serve m", "--linker (HEARTH_LINKER) cannot be used with vLLM"),
-        ("--ring-bytes 1GiB -- vllm serve m --kv-offloading-size 8", "cannot be used with vLLM's own cache"),
+        ("--ring-bytes 1GiB -- vllm serve m --kv-offloading-size 8", "cannot be used with vLLM's cache"),
         ("--host-memory 1GiB -- vllm serve m --kv-offloading-size 8", "keep one of"),
         ("--kv-events-port 65530 -- vllm serve m", "choose a lower one"),
         ("--kv-events-port 5557 -- vllm serve m --kv-events-config {}", "remove one of them"),
@@ -374,5 +374,5 @@ fn a_mistake_is_an_error_with_its_fix_before_the_engine_starts() {
     }
 
     let not_installed = command(&[("PATH", "/missing")], "-- vllm serve m").output().expect("hearth runs");
-    CommandOutput::from(not_installed).assert_refused("activate the environment of the engine");
+    CommandOutput::from(not_installed).assert_refused("activate the engine's environment");
 }

@@ -186,7 +186,7 @@ async fn a_client_keeps_to_its_cluster_when_its_first_seed_passes_to_another() {
     // The other cluster's node has the id and the address of a member, but is not shown as that member.
     let status = hearth(&seeds[1], &["status"]);
     assert!(status.code == Some(1) && status.unwrapped().contains("belongs to cluster"), "{}", status.out);
-    let row = status.out.lines().find(|line| line.contains("node-0") && line.contains("no answer"));
+    let row = status.out.lines().find(|line| line.contains("node-0") && line.contains("no response"));
     assert!(row.is_some_and(|row| !row.contains(" up ")), "{}", status.out);
 
     // A new client cannot know which of the two clusters is meant.

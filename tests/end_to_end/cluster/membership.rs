@@ -44,7 +44,7 @@ async fn a_drained_and_removed_node_stops_with_the_reason() {
         assert!(code == Some(0) && text.contains("node 3 is removed"), "the drain had ended already: {text}");
     } else {
         let drain = hearth(&address, &["node", "drain", "3", "--wait"]);
-        drain.assert_printed(0, "was being drained already");
+        drain.assert_printed(0, "was already being drained");
         drain.assert_printed(0, "node 3 is drained; other nodes have all of its blocks");
         hearth(&address, &["node", "progress"]).assert_printed(0, "other nodes have all of its blocks");
         hearth(&address, &["node", "remove", "3"]).assert_printed(0, "node 3 is removed");

@@ -84,7 +84,7 @@ async fn a_node_that_waits_to_join_is_live_but_not_ready() {
     assert_eq!(code, 503, "{reason}");
 
     // The reason changes while the node starts, and this one stays.
-    wait_not_ready(port, "no seed answers").await;
+    wait_not_ready(port, "no seed responds").await;
     let (code, _) = http_get(port, "/livez", TIMEOUT).await.expect("the node answers");
     assert_eq!(code, 200);
     node.stop(TIMEOUT).await.expect("SIGTERM stops the node");

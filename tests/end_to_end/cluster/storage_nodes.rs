@@ -182,7 +182,7 @@ async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
     }
     wait_not_ready(cluster.nodes[4].http_port, "reaches no directory node").await;
     let show = ["--deadline-ms", "3000", "directory", "show"];
-    hearth(&cluster.nodes[4].control_address(), &show).assert_printed(1, "no directory node answers");
+    hearth(&cluster.nodes[4].control_address(), &show).assert_printed(1, "no directory node responds");
     put_all(&client, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
     let got = get_all(&client, &prompt, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), prompt.len(), "INV-HARMLESS: {:?}", got.misses);

@@ -249,7 +249,7 @@ async fn invalid_requests_are_refused_with_the_reason() {
     for command in ["lookup", "place", "explain"] {
         for (flags, expected) in [
             (&["--model", "other", "--tokens", "1"][..], "no worker is registered"),
-            (&["--model", "m", "--seq-hashes-file", &many], "at the most"),
+            (&["--model", "m", "--seq-hashes-file", &many], "at most"),
             (&["--model", "m", "--tokens-file", &empty], "no numbers"),
             (&["--model", "m", "--tokens-file", &broken], "\"x\""),
             (&["--model", "m"], "required"),

@@ -219,7 +219,7 @@ async fn invalid_requests_are_refused_with_the_reason() {
         ("/query", json!({ "model": "other", "token_ids": [1] }), 404, "no worker is registered"),
         ("/query", json!({ "model": "m" }), 400, "`token_ids` is missing"),
         ("/query", json!({ "model": "m", "token_ids": [-1] }), 400, "not valid JSON"),
-        ("/query_by_hash", json!({ "model": "m", "seq_hashes": hashes }), 413, "at the most"),
+        ("/query_by_hash", json!({ "model": "m", "seq_hashes": hashes }), 413, "at most"),
         (
             "/query_by_hash",
             json!({ "model": "m", "block_hashes": [1], "cache_salt": "s" }),

@@ -224,7 +224,7 @@ async fn invalid_placements_are_refused_with_the_reason() {
             400,
             "exactly one of",
         ),
-        ("/v1/lookup", named(json!({ "model": "m", "seq_hashes": many })), 413, "at the most"),
+        ("/v1/lookup", named(json!({ "model": "m", "seq_hashes": many })), 413, "at most"),
         ("/v1/lookup", named(json!({ "model": "m", "seq_hashes": ["x"] })), 400, "a hash"),
         ("/v1/lookup", named(json!({ "model": "m", "block_size": 32 })), 404, "no worker is registered"),
         ("/v1/place", with("request_id", json!("7")), 400, "32 hexadecimal digits"),

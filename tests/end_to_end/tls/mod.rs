@@ -203,7 +203,7 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     let mut refused = None;
     let is_refused = TestCluster::wait_until("its certificate is refused", TIMEOUT, async || {
         refused = client.admin().nodes().await.err();
-        matches!(&refused, Some(DiscoveryError::Certificate { refusal, .. }) if refusal.to_string().contains("lacks the DNS name"))
+        matches!(&refused, Some(DiscoveryError::Certificate { refusal, .. }) if refusal.to_string().contains("not have the DNS name"))
     });
     assert!(is_refused.await.is_ok(), "{refused:?}");
 }

@@ -73,8 +73,8 @@ async fn every_role_has_exactly_the_documented_permissions() {
         (issue("hearth://namespace/default"), 5, ""),
         (issue("hearth://namespace/team-a"), 5, ""),
         (anonymous, 6, "CertificateRequired"),
-        (issue("spiffe://cluster/engine"), 6, "which is no role: issue one"),
-        (latin, 6, "which is no role: issue one"),
+        (issue("spiffe://cluster/engine"), 6, "which is not a role: issue one"),
+        (latin, 6, "which is not a role: issue one"),
         (
             authority.issue_without_role("engine-7").expect("a certificate is issued"),
             6,

@@ -27,7 +27,7 @@ async fn changed_settings_apply_and_the_log_confirms_it() {
 
     write(&settings, "zone = 'b'\nhttp_hosts = 'a.example.com'");
     wait_for_log(&node, "reloaded the settings file applied=http_hosts").await;
-    wait_for_log(&node, "changes of these settings need a restart: zone").await;
+    wait_for_log(&node, "changes to these settings need a restart: zone").await;
     assert!(knows_host().await);
 
     write(&settings, "zone = ");

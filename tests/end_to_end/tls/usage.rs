@@ -206,6 +206,6 @@ async fn outputs_are_bounded_with_many_namespaces() {
 
     let status = deployment.run(&deployment.operator, "status").unwrapped();
     assert_eq!(status.matches("many-").count(), 20, "{status}");
-    assert!(status.contains(&format!("many-{COUNT} ")) && status.contains("83 in all"), "{status}");
+    assert!(status.contains(&format!("many-{COUNT} ")) && status.contains("83 in total"), "{status}");
     assert_eq!(deployment.usage("many-1")["put_bytes"], 4_096);
 }

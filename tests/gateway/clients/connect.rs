@@ -94,7 +94,7 @@ async fn each_problem_has_a_message_with_its_fix() {
         (format!("codex --gateway {gateway} --model gpt-5"), "no model \"gpt-5\"; use one of [\"scripted\"]"),
         (format!("codex --gateway {gateway}"), "cannot start codex"),
         ("codex --gateway localhost:7500".into(), "write http://HOST:PORT"),
-        ("codex --gateway http://user:key@localhost".into(), "put the key into the variable"),
+        ("codex --gateway http://user:key@localhost".into(), "set HEARTH_API_KEY to yours"),
     ] {
         let error = error_of(&connect(&arguments, &[("PATH", "/nonexistent")]).await);
         assert!(error.contains(message) && !error.contains("user:key"), "{arguments}: {error}");

@@ -44,7 +44,7 @@ async fn long_arguments_are_refused_before_they_are_parsed() {
         { "role": "tool", "tool_call_id": "a", "content": "ok" }, { "role": "tool", "tool_call_id": "b", "content": "ok" }]);
     let reply = fixture.ask(PATHS[0], &json!({ "model": MODEL, "messages": messages })).await;
     assert_eq!(reply.status, StatusCode::PAYLOAD_TOO_LARGE);
-    assert!(reply.text.contains("the arguments of tool calls"), "{}", reply.text);
+    assert!(reply.text.contains("the tool call arguments"), "{}", reply.text);
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ async fn an_endless_or_invalid_answer_ends_with_an_error() {
             .text
             .lines()
             .rfind(|line| !line.is_empty())
-            .is_some_and(|last| last.contains("an answer of more than"))
+            .is_some_and(|last| last.contains("the response has more than"))
     );
     for seed in 2..=5 {
         assert_eq!(
@@ -115,7 +115,7 @@ async fn an_answer_that_is_too_large_is_computed_once_and_charged_to_the_caller(
 
         let reply = ask().await;
         assert_eq!(reply.status, StatusCode::BAD_REQUEST, "{seed}: {}", reply.text);
-        assert!(reply.text.contains("an answer of more than"), "{}", reply.text);
+        assert!(reply.text.contains("the response has more than"), "{}", reply.text);
         assert_eq!(reply.headers["x-should-retry"], "false");
         assert_eq!(engines.received().len(), 1, "neither another attempt nor a probe");
 

@@ -232,7 +232,7 @@ fn read_json_object(path: &Path) -> Result<Value, BadRequest> {
     let InputText { name, text } = read_text(path)?;
     match serde_json::from_str::<Map<String, Value>>(&text) {
         Ok(fields) => Ok(Value::Object(fields)),
-        Err(error) => Err(BadRequest(format!("{name} is no JSON object: {error}"))),
+        Err(error) => Err(BadRequest(format!("{name} is not a JSON object: {error}"))),
     }
 }
 

@@ -14,25 +14,25 @@ pub(super) enum CertsError {
     )]
     AuthorityExists(PathBuf),
     #[error(
-        "{0} does not exist: name the folder of the authority with --authority, or create one with `hearth certs init`"
+        "{0} does not exist: pass the authority's directory in --authority, or create one with `hearth certs init`"
     )]
     NoAuthority(PathBuf),
     #[error("the authority in {0} has expired: create another one with `hearth certs init --authority DIR`")]
     AuthorityExpired(PathBuf),
     #[error(
-        "the folder {0} is not empty, and a key is never overwritten: renew its certificate with `hearth certs renew`, or \
-         name another folder"
+        "the directory {0} is not empty, and a key is never overwritten: renew its certificate with `hearth certs renew`, or \
+         name another directory"
     )]
     FolderInUse(PathBuf),
-    #[error("{0} does not exist: name a folder that `hearth certs issue` has created")]
+    #[error("{0} does not exist: name a directory created by `hearth certs issue`")]
     NotIssued(PathBuf),
     #[error(
-        "the certificate in {folder} has the role {found}, not {wanted}: name its role, or another folder"
+        "the certificate in {folder} has the role {found}, not {wanted}: name its role, or another directory"
     )]
     OtherRole { folder: PathBuf, found: String, wanted: String },
     #[error(
-        "the folder {0} does not trust this authority: name the right one with --authority, or first add it to all \
-         folders with `hearth certs trust`. If its own authority is gone, create a new folder with `hearth certs issue`"
+        "the directory {0} does not trust this authority: name the right one with --authority, or first add it to all \
+         directories with `hearth certs trust`. If its authority is lost, create a new directory with `hearth certs issue`"
     )]
     UntrustedAuthority(PathBuf),
     #[error(
@@ -40,7 +40,7 @@ pub(super) enum CertsError {
          `hearth certs renew` with the new one"
     )]
     IssuerOmitted(PathBuf),
-    #[error("{path} {problem}: restore it, or create a new folder with `hearth certs`")]
+    #[error("{path} {problem}: restore it, or create a new directory with `hearth certs`")]
     InvalidFile { path: PathBuf, problem: &'static str },
     #[error("cannot read {path}")]
     Read { path: PathBuf, source: io::Error },

@@ -45,7 +45,7 @@ async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     }
 
     if statuses.is_empty() && !directory.nodes.is_empty() {
-        bail!("no directory node answers, so this is the last known state; start these nodes again");
+        bail!("no directory node responds, so this is the last known state; start these nodes again");
     }
     Ok(())
 }
@@ -89,7 +89,7 @@ async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Resul
 
         if started.elapsed().as_secs() >= args.timeout_seconds {
             bail!(
-                "the directory is not resized after {} s{error_note}. The change continues by itself; follow it with \
+                "the directory is not resized after {} s{error_note}. The change continues in the background; follow it with \
                  `hearth directory show`",
                 args.timeout_seconds
             );

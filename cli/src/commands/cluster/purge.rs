@@ -343,7 +343,7 @@ async fn find_engines_to_empty(client: &Client, state: &PurgeState) -> Option<Ve
 fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
     let Some(engines) = engines else {
         output::print_line(
-            "the router does not answer; `hearth purge --status` later lists the engines to empty",
+            "the router does not respond; `hearth purge --status` later lists the engines to empty",
         );
         return;
     };
@@ -353,7 +353,7 @@ fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
         let rows = engines.into_iter().map(|engine| vec![engine.name, engine.model, engine.namespace]);
         output::print_table(&["ENGINE TO EMPTY", "MODEL", "NAMESPACE"], rows);
         output::print_line(
-            "these engines may still answer from their own caches; empty or restart them, one at a time (see \"Answers are \
+            "these engines may still serve from their prefix caches; empty or restart them, one at a time (see \"Answers are \
              wrong\" in Troubleshooting)",
         );
     }

@@ -51,9 +51,8 @@ pub(crate) async fn recover(
 fn check_owner(data_dir: &Path) -> Result<(), BadRequest> {
     let identity_file = data_dir.join("identity.json");
     let path = identity_file.display();
-    let metadata = std::fs::metadata(&identity_file).map_err(|error| {
-        BadRequest(format!("--data-dir is not the data folder of a node: {path}: {error}"))
-    })?;
+    let metadata = std::fs::metadata(&identity_file)
+        .map_err(|error| BadRequest(format!("--data-dir is not a node's data directory: {path}: {error}")))?;
 
     let owner = metadata.uid();
     if owner != rustix::process::geteuid().as_raw() {
@@ -95,7 +94,7 @@ fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
     output::print_line(format_args!("Cluster {cluster} continues with node {node} {name} alone. It loses:"));
     for other in survivor.others() {
         let outcome =
-            if other.is_running { "runs, and joins again with its blocks" } else { "does not answer" };
+            if other.is_running { "runs, and joins again with its blocks" } else { "does not respond" };
         output::print_line(format_args!(
             "- node {} {} at {}, which {outcome}",
             other.node, other.name, other.address
@@ -105,7 +104,7 @@ fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
         "- namespaces, pins and policies that were changed after the last change that this node knows, {age_seconds} s \
          ago"
     ));
-    output::print_line("- blocks that only nodes without an answer have, until these nodes return");
+    output::print_line("- blocks that only unresponsive nodes have, until these nodes return");
     output::print_line(
         "No drive is erased. `hearth purge --status` lists the nodes with drives that have not returned.",
     );

@@ -143,7 +143,7 @@ fn print_usage(client: &Client, status: &ClusterStatus) {
     }
     let text = status
         .namespaces
-        .describe(|all| format!("{} in all, which `hearth namespace list` shows", all.len()));
+        .describe(|all| format!("{} in total, which `hearth namespace list` shows", all.len()));
     print_field("namespaces", &text);
 }
 
@@ -285,7 +285,7 @@ fn print_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
 fn format_routers(rows: &[NodeStatus]) -> String {
     let routers = rows.iter().filter(|row| row.status().is_some_and(|status| status.is_router));
     let names: Vec<&str> = routers.map(|row| row.node.name.as_str()).collect();
-    if names.is_empty() { "none answers".into() } else { names.join(", ") }
+    if names.is_empty() { "none responds".into() } else { names.join(", ") }
 }
 
 /// Describes the wear of the node whose drives wear fastest.
@@ -352,7 +352,7 @@ fn node_cells(status: &NodeStatus) -> Vec<String> {
             format_count(store.puts),
         ]);
     } else if status.response.is_some() {
-        cells.push("no answer".into());
+        cells.push("no response".into());
     }
     cells
 }

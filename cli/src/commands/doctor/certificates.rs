@@ -79,9 +79,9 @@ impl CertificateFacts {
         if !fits_user {
             return Finding::error(
                 "certificates",
-                format!("the certificate in {dir} (role {role}) is not that of a node"),
+                format!("the certificate in {dir} (role {role}) is not a node certificate"),
                 "issue one with `hearth certs issue node`, or another one with DNS:hearth and URI:hearth://node. If \
-                 HEARTH_TLS_DIR names the certificate of a client, unset it and pass --tls-dir instead",
+                 HEARTH_TLS_DIR names a client certificate, unset it and pass --tls-dir instead",
             );
         }
 
@@ -162,7 +162,7 @@ mod tests {
         for (certificate, user, level, text) in [
             (Ok(node()), Node, Level::Ok, "(role node) expires in 14 days"),
             (Ok(operator()), Client, Level::Ok, "role operator"),
-            (Ok(operator()), Node, Level::Error, "not that of a node"),
+            (Ok(operator()), Node, Level::Error, "not a node certificate"),
             (Ok(operator()), CertificateUser::NodeOrOperator, Level::Ok, "role operator"),
             (Ok(Certificate { has_node_name: false, ..node() }), Node, Level::Error, "DNS:hearth"),
             (Ok(Certificate { expires_at: now + DAY, ..node() }), Node, Level::Warning, "in 24 h"),

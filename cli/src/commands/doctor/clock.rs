@@ -26,10 +26,8 @@ pub(super) enum Synchronization {
 impl Synchronization {
     pub(super) fn finding(self) -> Finding {
         match self {
-            Self::Synchronized => Finding::ok("clock", "the clock of this host is synchronized"),
-            Self::NotSynchronized => {
-                Finding::warning("clock", "the clock of this host is not synchronized", FIX)
-            }
+            Self::Synchronized => Finding::ok("clock", "this host's clock is synchronized"),
+            Self::NotSynchronized => Finding::warning("clock", "this host's clock is not synchronized", FIX),
             Self::Unknown => Finding::skipped("clock", "`timedatectl` does not work here, as in a container"),
         }
     }
@@ -89,7 +87,7 @@ pub(super) fn skew_finding(offsets: &[(String, i64)]) -> Finding {
     match list(skewed.map(|(node, seconds)| format!("{node} by {seconds:+} s"))) {
         Some(nodes) => Finding::warning(
             "clock-skew",
-            format!("clocks differ from that of this host: {nodes}; new certificates may be refused"),
+            format!("clocks differ from this host's: {nodes}; new certificates may be refused"),
             format!("on these hosts and on this one, {FIX}"),
         ),
         None => {

@@ -18,7 +18,7 @@ const NODES_IN_FLIGHT_MAX: usize = 32;
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Why a tenant receives no findings about the nodes themselves.
 const TENANT_LIMITS: &str =
-    "this check and those of drives and capacity need a certificate with the role reader or operator";
+    "this check and the drive and capacity checks need a certificate with the role reader or operator";
 
 #[derive(Debug)]
 pub(super) struct ClusterFacts {
@@ -144,16 +144,16 @@ fn raft_finding(answers: &[StatusResponse<'_>]) -> Finding {
     if answers.iter().any(|(node, answer)| node.directory && answer.is_ok()) {
         return Finding::ok("raft", "every group has a leader");
     }
-    Finding::skipped("raft", "no directory node answers")
+    Finding::skipped("raft", "no directory node responds")
 }
 
 /// Warns if this program has another version than the nodes. `version` is the version of any one node, which suffices
 /// because differences between the nodes are reported separately.
 fn own_version_finding(version: &str) -> Finding {
     if version == OWN_VERSION {
-        return Finding::ok("versions", format!("the nodes and this program have version {OWN_VERSION}"));
+        return Finding::ok("versions", format!("the nodes and this CLI have version {OWN_VERSION}"));
     }
-    let message = format!("the nodes have version {version}, but this program has version {OWN_VERSION}");
+    let message = format!("the nodes have version {version}, but this CLI has version {OWN_VERSION}");
     Finding::warning("versions", message, "install the same version of Hearth on this host")
 }
 
@@ -183,7 +183,7 @@ mod tests {
         let hot = v1::ReadStatusResponse { findings: vec![finding], ..healthy.clone() };
         for (status, level, text) in [
             (Ok(healthy), Level::Ok, "1 of 1 nodes are up"),
-            (Ok(newer), Level::Warning, "this program"),
+            (Ok(newer), Level::Warning, "this CLI"),
             (Ok(hot.clone()), Level::Warning, "Too hot: a (90 C)"),
             (Ok(hot), Level::Warning, "fix: cool it"),
             (Err("refused".into()), Level::Error, "(refused)"),

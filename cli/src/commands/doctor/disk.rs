@@ -166,8 +166,8 @@ impl DiskFacts {
             findings.push(Finding::error(
                 "disk",
                 format!("cannot write to {}: {error}", path.display()),
-                "mount or create the path and `chown` it to the user of the node, or correct --data-dir or --nvme-slab. If \
-                 the node has another user, run this command as that user or as root",
+                "mount or create the path and `chown` it to the node's user, or correct --data-dir or --nvme-slab. If \
+                 the node runs as another user, run this command as that user or as root",
             ));
         }
         for file_system in self.file_systems.values() {
@@ -300,7 +300,7 @@ pub(super) fn speed_findings(folder: &Path, speed: &io::Result<DiskSpeed>) -> Ve
     let speed = match speed {
         Ok(speed) => speed,
         Err(error) => {
-            let fix = "check the load of the device (`iostat -x`) and its errors (`dmesg`, `smartctl -a`)";
+            let fix = "check the device's utilization (`iostat -x`) and its errors (`dmesg`, `smartctl -a`)";
             let message = format!("the test in {folder} failed: {error}");
             return vec![Finding::warning("disk-speed", message, fix)];
         }

@@ -75,7 +75,7 @@ impl MemoryFacts {
             return Finding::warning(
                 "memory",
                 format!("{message}, but only {} is free", size::format(self.system.free_bytes)),
-                "lower --host-capacity or stop other programs; otherwise the kernel may kill the node",
+                "lower --host-capacity or stop other processes; otherwise the kernel may kill the node",
             );
         }
         Finding::ok("memory", message)
@@ -104,7 +104,7 @@ impl MemoryFacts {
                     "{reserved} of reserved huge pages are less than --host-capacity, so the node uses none"
                 ),
                 format!(
-                    "reserve enough with {reserve_command}, or release them if no other program needs them"
+                    "reserve enough with {reserve_command}, or release them if no other process needs them"
                 ),
             );
         }
@@ -126,10 +126,8 @@ impl MemoryFacts {
             "the node gets no huge pages, so large transfers take up to twice as long".to_owned();
         if let Ok(addresses @ [_, ..]) = config.rdma_addresses(config.data_listen.port()).as_deref() {
             let table_bytes = MemoryPlan::of(config).nic_table_bytes(addresses.len(), self.page_bytes as u64);
-            message = format!(
-                "{message}, and the tables of its NICs need {} of the host",
-                size::format(table_bytes)
-            );
+            message =
+                format!("{message}, and its NIC tables need {} of host memory", size::format(table_bytes));
         }
         Finding::warning(
             "huge-pages",

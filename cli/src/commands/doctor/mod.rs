@@ -125,7 +125,7 @@ impl Examination {
             Some(file) => file.display().to_string(),
             None => "no --config".into(),
         };
-        let message = format!("valid ({source}); the data folder is {}", config.data_dir.display());
+        let message = format!("valid ({source}); the data directory is {}", config.data_dir.display());
         self.findings.push(Finding::ok("settings", message));
         Some(Arc::new(config))
     }
@@ -169,8 +169,7 @@ impl Examination {
     async fn check_data_folder(&mut self, config: &Arc<Config>) {
         let checked = self.gather_with_config("data-folder", config, check_formats).await;
         if let Some(Err(error)) = checked {
-            let fix =
-                "hearthd does not start with this folder: follow the advice above, or use another --data-dir";
+            let fix = "hearthd does not start with this data directory: follow the advice above, or use another --data-dir";
             self.findings.push(Finding::error("data-folder", error.to_string(), fix));
         }
     }
@@ -247,7 +246,8 @@ impl Examination {
             }
         }
         if client_config.seeds.is_empty() {
-            let reason = "no node runs with these settings and no seed answers; --addr names another cluster";
+            let reason =
+                "no node runs with these settings and no seed responds; --addr names another cluster";
             self.findings.push(Finding::skipped("cluster", reason));
             return;
         }
@@ -264,7 +264,7 @@ impl Examination {
                 let fix = match error {
                     DiscoveryError::TwoClusters(_) => "check each cluster with its own --addr",
                     DiscoveryError::Certificate { .. } | DiscoveryError::Refused { .. } => {
-                        "correct that, or set --tls-dir to another certificate of the cluster"
+                        "correct that, or set --tls-dir to another certificate of this cluster"
                     }
                     _ => {
                         "set --addr to the --listen address of a running node and, for a cluster with TLS, --tls-dir to a \

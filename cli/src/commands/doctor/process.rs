@@ -63,7 +63,7 @@ impl ProcessFacts {
     pub(super) fn findings(&self, config: &Config) -> [Finding; 4] {
         let message = match self.node_pid {
             Some(pid) => format!("the node runs as process {pid}, whose limits are checked"),
-            None => "no node runs with this data folder; the limits of this shell are checked".into(),
+            None => "no node runs with this data directory; the limits of this shell are checked".into(),
         };
         [
             Finding::ok("process", message),
@@ -131,7 +131,7 @@ impl ProcessFacts {
         let fix = if self.is_io_uring_disabled {
             "run `sysctl kernel.io_uring_disabled=0`"
         } else if Errno::from_io_error(error) == Some(Errno::NOMEM) {
-            "raise the limit of locked memory (`ulimit -l`, LimitMEMLOCK)"
+            "raise the locked memory limit (`ulimit -l`, LimitMEMLOCK)"
         } else {
             "allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile of the container or \
              service, on Linux 5.10 or later; or accept the cost with --disk-driver threads"

@@ -51,15 +51,16 @@ impl RdmaFacts {
         let active_text = list(active_ports.iter().map(|port| port.describe()));
         if self.listeners.is_empty() && self.unused.is_none() {
             return match active_text {
-                Some(ports) => {
-                    Finding::ok("rdma", format!("off, or the node serves only this host; active are {ports}"))
-                }
+                Some(ports) => Finding::ok(
+                    "rdma",
+                    format!("off, or the node serves only this host; active ports: {ports}"),
+                ),
                 None => Finding::skipped("rdma", "no active RDMA port"),
             };
         }
 
         let Some(port_names) = list(self.ports.iter().map(|port| port.name.clone())) else {
-            let fix = "load the driver of the network card (`modprobe mlx5_ib`), or remove --rdma-listen";
+            let fix = "load the NIC driver (`modprobe mlx5_ib`), or remove --rdma-listen";
             return fallback_warning("this host has no RDMA device", fix);
         };
         let Some(active_text) = active_text else {
@@ -73,7 +74,7 @@ impl RdmaFacts {
                     "set rdma_unencrypted = true, if blocks may cross the RDMA network without encryption"
                 }
                 RdmaUnused::NoAddress => {
-                    "give the network interface of the device an IP address (`rdma link`, `ip address add`), and check --rdma-devices"
+                    "give the device's network interface an IP address (`rdma link`, `ip address add`), and check --rdma-devices"
                 }
             };
             return fallback_warning(&format!("the node does not use {active_text}"), fix);
@@ -84,7 +85,7 @@ impl RdmaFacts {
                 let fix = "set --rdma-listen to one of these addresses, or give the network interface of the \
                            device an IP address (`rdma link`, `ip address add`)";
                 return fallback_warning(
-                    &format!("no RoCE v2 GID matches {ip}; active are {active_text}"),
+                    &format!("no RoCE v2 GID matches {ip}; active ports: {active_text}"),
                     fix,
                 );
             }
@@ -92,7 +93,7 @@ impl RdmaFacts {
                 return fallback_warning(&format!("cannot listen on {ip}: {error}"), error.fix());
             }
         }
-        Finding::ok("rdma", format!("the node can listen; active are {active_text}"))
+        Finding::ok("rdma", format!("the node can listen; active ports: {active_text}"))
     }
 }
 
@@ -233,7 +234,7 @@ mod tests {
         let down = RdmaPort { is_active: false, ..roce_port() };
         for (port, listener, level, text) in [
             (None, None, Level::Skipped, "no active"),
-            (Some(roce_port()), None, Level::Ok, "active are mlx5_0/1"),
+            (Some(roce_port()), None, Level::Ok, "active ports: mlx5_0/1"),
             (Some(roce_port()), listener("10.1.0.9", Ok(())), Level::Ok, "GIDs of 10.1.0.9"),
             (
                 Some(RdmaPort { is_roce: false, ..without_gid() }),

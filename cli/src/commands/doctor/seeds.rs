@@ -81,13 +81,13 @@ impl SeedFacts {
             let message =
                 format!("the seeds belong to different clusters: {}", list(members).unwrap_or_default());
             let fix = "keep only nodes of one cluster in --join. To move a node that formed a cluster alone, delete \
-                       its data folder and start it with --join";
+                       its data directory and start it with --join";
             return Some(Finding::error("seeds", message, fix));
         }
 
-        let summary = format!("{} of {} seeds answer", members.len(), self.answers.len());
+        let summary = format!("{} of {} seeds respond", members.len(), self.answers.len());
         let Some(silent_seeds) = list(silent_seeds) else { return Some(Finding::ok("seeds", summary)) };
-        let message = format!("{summary}; no answer from {silent_seeds}");
+        let message = format!("{summary}; no response from {silent_seeds}");
         let fix = "start these nodes, and check DNS, the firewall, and that all nodes or none use TLS; remove \
                    former nodes from --join";
         // With --expect, the nodes of a new cluster wait for each other.
@@ -156,7 +156,7 @@ mod tests {
         for (answers, flags, level, text) in [
             ([member("1"), member("1")], "", Level::Ok, "2 of 2"),
             ([Stopped, member("1")], "", Level::Ok, "1 of 2"),
-            ([member("1"), dead()], "", Level::Warning, "no answer from b:7400 (refused)"),
+            ([member("1"), dead()], "", Level::Warning, "no response from b:7400 (refused)"),
             ([UnknownName, dead()], "", Level::Error, "a:7400 (the name does not resolve)"),
             ([Stopped, dead()], "--expect 2 --join a:7400,b:7400", Level::Warning, "start these nodes"),
             ([member("1"), member("2")], "", Level::Error, "a:7400 in 1, b:7400 in 2"),

@@ -157,7 +157,7 @@ pub(super) fn findings(nodes: &[(String, &TransportFacts)], client: &ClientConfi
     }
 
     if let Some(failures) = list_failures(nodes, TransportKind::Tcp) {
-        let fix = "open the port of --data-listen in the firewall; if `hearth nodes` shows a wrong data address, set \
+        let fix = "open the --data-listen port in the firewall; if `hearth nodes` shows a wrong data address, set \
                    --advertise-host on the node";
         findings.push(Finding::error(
             "transport",
@@ -172,7 +172,7 @@ pub(super) fn findings(nodes: &[(String, &TransportFacts)], client: &ClientConfi
     }
     if let Some(failures) = list_without_shared_memory(nodes, client) {
         let message = format!("no shared memory with a node on this host: {failures}");
-        let fix = "set HEARTH_SOCKET_DIR of the engines to the node's --socket-dir, and run them as a user who may \
+        let fix = "set the engines' HEARTH_SOCKET_DIR to the node's --socket-dir, and run them as a user who may \
                    write to the socket";
         findings.push(Finding::warning("transport", message, fix));
     }

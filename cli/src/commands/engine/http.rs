@@ -100,7 +100,7 @@ impl HttpEngine {
         let started = Instant::now();
         let answer: Value = self.call(Method::POST, "/v1/completions", Some(&request)).await?;
 
-        let text = answer["choices"][0]["text"].as_str().context("the answer has no text")?;
+        let text = answer["choices"][0]["text"].as_str().context("the response has no text")?;
         Ok(Completion {
             text: text.to_owned(),
             cached_tokens: answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64(),
@@ -152,13 +152,14 @@ impl HttpEngine {
     ) -> anyhow::Result<T> {
         let (status, body) = self.send(method, path, body).await?;
         self.check_status(path, status, &body)?;
-        serde_json::from_str(&body).with_context(|| format!("{}{path} has an unexpected answer", self.url))
+        serde_json::from_str(&body)
+            .with_context(|| format!("{}{path} returned an unexpected response", self.url))
     }
 
     fn check_status(&self, path: &str, status: StatusCode, body: &str) -> anyhow::Result<()> {
         if !status.is_success() {
             let detail: String = body.trim().chars().take(ERROR_CHARS_MAX).collect();
-            bail!("{}{path} answered {status}: {detail}", self.url);
+            bail!("{}{path} returned {status}: {detail}", self.url);
         }
         Ok(())
     }
@@ -177,7 +178,7 @@ impl HttpEngine {
         if let Some(body) = body {
             request = request.json(body);
         }
-        let response = request.send().await.with_context(|| format!("{} does not answer", self.url))?;
+        let response = request.send().await.with_context(|| format!("{} does not respond", self.url))?;
         let status = response.status();
         let text = response.text().await?;
         Ok((status, text))

@@ -39,7 +39,7 @@ pub(crate) fn run_engine(
     if args.dry_run {
         return launch.print(format);
     }
-    Err(launch.exec("activate the environment of the engine"))
+    Err(launch.exec("activate the engine's environment"))
 }
 
 /// Returns the engine that a command starts, and the number of words before the engine's arguments. Other programs may
@@ -62,7 +62,7 @@ fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usiz
         };
         if chosen.is_some_and(|chosen| chosen != engine) {
             let program = pair.join(" ");
-            return Err(BadRequest(format!("--engine names another engine than `{program}`; remove it")));
+            return Err(BadRequest(format!("--engine does not match `{program}`; remove it")));
         }
         return Ok((engine, index + 2));
     }

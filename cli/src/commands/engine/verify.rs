@@ -37,9 +37,9 @@ const CONFIG_FIX: &str = "start the engine with `hearth run`, with addresses of 
 const NO_LAYOUT_FIX: &str = "if the engine has a tenant's certificate, use that one or add --namespace. Otherwise start \
     the engine with `hearth run`, with addresses of this cluster, and search its log for warnings of `hearth`";
 const CLUSTER_FIX: &str =
-    "check the cluster with `hearth status`; with TLS, use the certificate of the engine or of an operator";
+    "check the cluster with `hearth status`; with TLS, use the engine's or an operator's certificate";
 const NO_OWN_NODE_WARNING: &str = "no node was found on the engine's host, so all its blocks cross the network; start \
-    hearthd there, and in a container mount the folder of HEARTH_SOCKET_DIR";
+    hearthd there, and in a container mount the HEARTH_SOCKET_DIR directory";
 
 /// A step that has failed.
 #[derive(Debug, Serialize)]

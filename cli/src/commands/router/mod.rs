@@ -69,7 +69,7 @@ pub(crate) async fn place(
         ));
     } else {
         output::print_line(
-            "not reserved: the request id is in use already, or the router is at its limit of reservations",
+            "not reserved: the request id is already in use, or the router is at its reservation limit",
         );
     }
 
@@ -114,7 +114,7 @@ fn print_explanation(answer: &router::ExplainMissResponse, lookup: &router::Look
     print_miss(lookup);
     for node in &answer.unresponsive_nodes {
         output::print_line(format_args!(
-            "{node} did not answer in time, so its information about these blocks is missing"
+            "{node} did not respond in time, so its information about these blocks is missing"
         ));
     }
 }
@@ -133,7 +133,7 @@ pub(crate) async fn complete(
     if format == OutputFormat::Json {
         output::print_json(&router::ReportCompletionResponse { changed })?;
     } else if !changed {
-        output::print_line("no change: this was recorded already, or the request is not reserved");
+        output::print_line("no change: this was already recorded, or the request is not reserved");
     } else if args.prefill_done {
         output::print_line("recorded the end of the prefill");
     } else {
@@ -190,7 +190,10 @@ fn print_miss(lookup: &router::LookupPrefixResponse) {
         // If the router cannot look the blocks up on the nodes, "never stored" is only known of the engines' own caches.
         let is_store_unknown = !lookup.layouts.is_empty() && lookup.cluster.is_none();
         if is_store_unknown && miss.reason() == router::MissReason::NeverStored {
-            output::print_line(format_args!("no engine has reported block {} in its own cache", miss.block));
+            output::print_line(format_args!(
+                "no engine has reported block {} in its prefix cache",
+                miss.block
+            ));
         } else {
             output::print_line(describe_miss(miss, now_ms()));
         }
@@ -210,7 +213,7 @@ fn print_miss(lookup: &router::LookupPrefixResponse) {
 
 fn print_lookup(lookup: &router::LookupPrefixResponse) {
     output::print_line(format_args!(
-        "{}; length of the cached prefix in blocks, on each tier or a faster one:",
+        "{}; cached prefix length in blocks, on each tier or a faster one:",
         describe_request(lookup)
     ));
 
@@ -225,9 +228,9 @@ fn print_lookup(lookup: &router::LookupPrefixResponse) {
         output::print_table(&["NODE", "NAME", "HOST", "DISK", "TOKENS"], node_rows(lookup));
         match lookup.staleness_ms {
             Some(staleness_ms) => {
-                output::print_line(format_args!("the data about nodes is at most {staleness_ms} ms old"));
+                output::print_line(format_args!("the node state is at most {staleness_ms} ms old"));
             }
-            None => output::print_line("the age of the data about nodes is unknown"),
+            None => output::print_line("the age of the node state is unknown"),
         }
     }
 
@@ -459,9 +462,12 @@ mod tests {
         let row = candidate_row(&taken);
         assert_eq!(row[..9], ["a", "0", "1.00", "2.00", "100.00", "2000.00", "200.00", "-500.00", "1803.00"]);
         assert_eq!(row[9], "computes 8 tokens");
-        let out =
-            Candidate { instance: "b".into(), excluded: "it does not answer".into(), ..Candidate::default() };
+        let out = Candidate {
+            instance: "b".into(),
+            excluded: "it does not respond".into(),
+            ..Candidate::default()
+        };
         let row = candidate_row(&out);
-        assert_eq!((row.len(), row[9].as_str()), (10, "excluded: it does not answer"));
+        assert_eq!((row.len(), row[9].as_str()), (10, "excluded: it does not respond"));
     }
 }

@@ -71,7 +71,7 @@ fn print_curve(curve: &v1::HitRateCurve, tier: &str) {
     let smaller_points = &curve.points[..curve.points.len() - 1];
     if smaller_points.iter().any(|point| point.capacity_bytes > curve.tracked_bytes) {
         output::print_line(format_args!(
-            "The traffic so far has {} of different blocks. The hit rates of larger sizes may still rise.",
+            "The traffic so far has {} of distinct blocks. Hit rates at larger sizes may still rise.",
             size::format(curve.tracked_bytes)
         ));
     }

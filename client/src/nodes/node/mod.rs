@@ -431,7 +431,7 @@ fn is_visible(socket: &Path) -> bool {
             WARNING.call_once(|| {
                 tracing::warn!(
                     "blocks on this host use TCP instead of shared memory: {folder}: {error}; add the user of this \
-                     process to the group of that folder"
+                     process to that directory's group"
                 );
             });
             false

@@ -127,7 +127,7 @@ impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoAnswer(failures) => {
-                write!(f, "no seed answers; check --join and that hearthd runs there")?;
+                write!(f, "no seed responds; check --join and that hearthd runs there")?;
                 write_failures(f, failures)
             }
             Self::OnlyItself => write!(
@@ -151,7 +151,7 @@ impl fmt::Display for WaitReason {
             Self::FewSeeds(failures) => {
                 write!(
                     f,
-                    "a cluster is formed once more than half of the seeds answer, and in the first {ALL_SEEDS_TIME:?} all"
+                    "a cluster is formed once more than half of the seeds respond, and in the first {ALL_SEEDS_TIME:?} all"
                 )?;
                 write_failures(f, failures)
             }
@@ -161,7 +161,7 @@ impl fmt::Display for WaitReason {
             Self::ClusterExists { member, detail } => write!(
                 f,
                 "{member} belongs to a cluster that has this node as a seed, so no second cluster is formed. If the majority \
-                 of its voters is lost, use `hearth recover` on a remaining directory node; to begin a new cluster, stop its \
+                 of its voters is lost, use `hearth recover` on a remaining directory node; to start a new cluster, stop its \
                  nodes. The last attempt to join: {detail}"
             ),
             Self::TwoClusters { one, other } => write!(

@@ -144,7 +144,7 @@ async fn attempt_join(
             return JoinAttempt::Final(Err(refused(seed, status.message())));
         }
         Ok(Err(status)) => return JoinAttempt::Failed(not_admitted_yet(seed, status.message())),
-        Err(_elapsed) => return JoinAttempt::Failed(not_admitted_yet(seed, "no answer in time")),
+        Err(_elapsed) => return JoinAttempt::Failed(not_admitted_yet(seed, "no response in time")),
     };
 
     match parse_response(seed, response, expected) {

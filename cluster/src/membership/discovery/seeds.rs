@@ -117,7 +117,7 @@ pub(crate) async fn resolve(seed: &String) -> Result<Vec<String>, String> {
 async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Option<&Tls>) -> SeedReply {
     match tokio::time::timeout(SEED_TIMEOUT, ask(address, request.clone(), tls)).await {
         Ok(answer) => answer,
-        Err(_elapsed) => failure(address, "it does not answer"),
+        Err(_elapsed) => failure(address, "it does not respond"),
     }
 }
 

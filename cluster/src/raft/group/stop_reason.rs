@@ -11,7 +11,7 @@ pub(crate) enum StopReason {
     OldBuild,
     #[error("has stopped: its disk is full; free some space, and it continues")]
     DiskFull,
-    #[error("has stopped: its data folder is read-only; make it writable, and it continues")]
+    #[error("has stopped: its data directory is read-only; make it writable, and it continues")]
     ReadOnly,
     #[error(
         "has stopped: no file descriptors are left; raise the limit (ulimit -n), or wait until some are free"

@@ -38,17 +38,17 @@ pub(crate) struct Identity {
 /// Why a folder cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
-    #[error("the metadata folder has format {found}, this build knows up to {supported}")]
+    #[error("the metadata directory has format {found}, this build knows up to {supported}")]
     NewerFormat { found: u32, supported: u32 },
-    #[error("the metadata folder has format {found} of an earlier build")]
+    #[error("the metadata directory has format {found} of an earlier build")]
     EarlierFormat { found: u32 },
-    #[error("the metadata folder is damaged: {0}")]
+    #[error("the metadata directory is damaged: {0}")]
     Damaged(String),
-    #[error("the metadata folder belongs to node {}, not to node {}", found.node, expected.node)]
+    #[error("the metadata directory belongs to node {}, not to node {}", found.node, expected.node)]
     OtherNode { found: Identity, expected: Identity },
-    #[error("the metadata folder belongs to cluster {}, not to {}", found.cluster, expected.cluster)]
+    #[error("the metadata directory belongs to cluster {}, not to {}", found.cluster, expected.cluster)]
     OtherCluster { found: Identity, expected: Identity },
-    #[error("the metadata folder cannot be opened")]
+    #[error("the metadata directory cannot be opened")]
     Io(#[source] io::Error),
 }
 

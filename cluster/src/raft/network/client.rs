@@ -106,7 +106,7 @@ impl PeerClient {
     /// and does not answer.
     fn client(&self) -> RpcResult<RaftClient<Channel>> {
         if self.network.peers.is_paused(self.target) {
-            let detail = "the node has never registered, and does not answer";
+            let detail = "the node has never registered, and does not respond";
             return Err(RPCError::Unreachable(Unreachable::from_string(detail)));
         }
         let client = self.network.peers.raft_client(self.target, &self.address);
@@ -202,7 +202,7 @@ impl PeerClient {
     /// lost its votes, and would acknowledge a leader that was replaced.
     fn check_folder(&self, response: &v1::RaftResponse) -> RpcResult<()> {
         if self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
-            let detail = "the member has an older copy of its data folder";
+            let detail = "the member has an older copy of its data directory";
             return Err(RPCError::Network(NetworkError::from_string(detail)));
         }
         Ok(())
@@ -424,7 +424,7 @@ async fn append_in_task(
     let task = tokio::spawn(tokio::time::timeout(limit.max(APPEND_TIMEOUT_MIN), call));
     match task.await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(_)) | Err(_) => Err(Status::deadline_exceeded("no answer in time")),
+        Ok(Err(_)) | Err(_) => Err(Status::deadline_exceeded("no response in time")),
     }
 }
 
@@ -560,7 +560,7 @@ impl SentAppend {
             (AppendResponse::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
             (AppendResponse::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
             (AppendResponse::Conflict, None) => {
-                Err(network_error(ImplausibleMessage::Content("a conflict with the beginning of the log")))
+                Err(network_error(ImplausibleMessage::Content("a conflict with the start of the log")))
             }
         }
     }

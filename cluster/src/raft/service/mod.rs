@@ -187,7 +187,7 @@ impl RaftService {
 
         message.check(&local).map_err(implausible)?;
         if self.peers.is_old_folder(message.sender(), request.candidate.as_ref()) {
-            return Err(Status::failed_precondition("the data folder of the candidate is an older copy"));
+            return Err(Status::failed_precondition("the candidate's data directory is an older copy"));
         }
         Ok((group, message))
     }
@@ -397,7 +397,7 @@ impl Raft for RaftService {
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let mut chunks = request.into_inner();
         let Some(v1::SnapshotChunk { header: Some(header), .. }) = chunks.message().await? else {
-            return Err(Status::invalid_argument("a snapshot must begin with its header"));
+            return Err(Status::invalid_argument("a snapshot must start with its header"));
         };
         let group = self.find_group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let (vote, meta): (Vote, SnapshotMeta) =
@@ -474,7 +474,7 @@ async fn verify_received(
 /// Refuses a candidate while the data folder of this node may be an old copy, which lacks votes and entries.
 fn check_may_vote(group: &Group) -> Result<(), Status> {
     if !group.may_vote() {
-        return Err(Status::unavailable("this node is verifying its data folder"));
+        return Err(Status::unavailable("this node is verifying its data directory"));
     }
     Ok(())
 }

@@ -289,7 +289,7 @@ impl SnapshotReader {
         };
 
         if reader.read_array::<8>()? != *MAGIC {
-            return Err(damaged("it does not begin with the magic bytes"));
+            return Err(damaged("it does not start with the magic bytes"));
         }
         let format = reader.read_u32()?;
         if format != FORMAT {

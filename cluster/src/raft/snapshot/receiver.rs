@@ -92,7 +92,7 @@ impl SnapshotReceiver {
             partial.received_bytes += chunk.data.len() as u64;
             if partial.received_bytes > partial.size_bytes || chunk.data.len() > SNAPSHOT_CHUNK_BYTES {
                 self.partial = None;
-                return Err(Status::invalid_argument("the snapshot is larger than its header says"));
+                return Err(Status::invalid_argument("the snapshot is larger than its header states"));
             }
             // A chunk counts as received only after it is written, so that a later transfer never continues behind a
             // gap.
@@ -126,7 +126,7 @@ impl SnapshotReceiver {
         let snapshot = ReceivedSnapshot { file };
         let stored_checksum = snapshot.file.checksum().map_err(storage_error)?;
         if stored_checksum != expected_checksum {
-            return Err(Status::data_loss("the checksum of the snapshot is not that of its header"));
+            return Err(Status::data_loss("the snapshot's checksum does not match its header"));
         }
         Ok(snapshot)
     }
@@ -154,7 +154,7 @@ async fn next_chunk(
 ) -> Result<Option<v1::SnapshotChunk>, Status> {
     match tokio::time::timeout(CHUNK_TIMEOUT, chunks.try_next()).await {
         Ok(chunk) => chunk,
-        Err(_) => Err(Status::deadline_exceeded("the sender of the snapshot has stalled")),
+        Err(_) => Err(Status::deadline_exceeded("the snapshot sender has stalled")),
     }
 }
 

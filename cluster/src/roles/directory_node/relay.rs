@@ -125,7 +125,7 @@ impl RelaySender {
     fn check_roles(&self, follower: NodeId) -> Result<(), Status> {
         let is_running = self.groups.control().is_some_and(|group| group.stopped().is_none());
         if !is_running || !self.set.is_whole(&self.control) {
-            return Err(Status::failed_precondition("this node is no working directory node"));
+            return Err(Status::failed_precondition("this node is not a working directory node"));
         }
         for group in self.groups.all() {
             if self.leaders.has_leader(group.id()) && group.own_staleness().is_none() {
@@ -136,7 +136,9 @@ impl RelaySender {
         }
         let control = self.control.read();
         if control.node(follower).is_none() || control.is_removed(follower) {
-            return Err(Status::failed_precondition(format!("node {follower} is no member of the cluster")));
+            return Err(Status::failed_precondition(format!(
+                "node {follower} is not a member of the cluster"
+            )));
         }
         Ok(())
     }

@@ -130,7 +130,7 @@ impl MemberChanges {
             Ok(Ok(())) => tracing::info!(group = %group.id(), ?step, "members changed"),
             Ok(Err(error)) => tracing::debug!(group = %group.id(), ?step, %error, "members not changed yet"),
             Err(_elapsed) => {
-                tracing::debug!(group = %group.id(), ?step, "a change of members has not ended in time");
+                tracing::debug!(group = %group.id(), ?step, "a membership change has not finished in time");
             }
         }
         // A second transfer during the first one would start two candidates.

@@ -242,7 +242,7 @@ impl PeerProposals {
         // open.
         tokio::time::sleep_until(deadline).await;
         Err(Status::unavailable(format!(
-            "the node does not answer at its address {:?}; check --advertise-host",
+            "the node does not respond at its address {:?}; check --advertise-host",
             new.control_address
         )))
     }

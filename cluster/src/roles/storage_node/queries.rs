@@ -268,7 +268,7 @@ fn append_answer(
 ) -> Result<(), ReadError> {
     let answered_count: u64 = answer.runs.iter().map(|run| u64::from(run.blocks)).sum();
     if answered_count != block_count as u64 {
-        return Err(no_directory("the answer has another number of blocks"));
+        return Err(no_directory("the response has the wrong number of blocks"));
     }
 
     // The flag is about the first missing block of the whole chain.

@@ -326,14 +326,14 @@ impl Control {
         }
         if node.state() == NodeState::Removed {
             let detail = format!(
-                "node {id} was removed permanently; to join again, start it with an empty data folder"
+                "node {id} was removed permanently; to join again, start it with an empty data directory"
             );
             return refused(RefusalReason::NodeRemoved, detail);
         }
         // A node that has registered asks to join again, so its folder is a copy from before it joined. That folder
         // lacks the node's votes.
         if node.incarnation > 0 {
-            let detail = format!("node {id} has registered since its data folder was in this state");
+            let detail = format!("node {id} has registered since its data directory was in this state");
             return refused(RefusalReason::OldFolder, detail);
         }
 
@@ -595,7 +595,7 @@ fn check_registering_process(
     }
     if has_old_folder(node, &register.boot_id, register.start_count) {
         let detail = format!(
-            "the data folder of node {id} is older than its last registration: it was restored or copied"
+            "the data directory of node {id} is older than its last registration: it was restored or copied"
         );
         return Err(refused(RefusalReason::OldFolder, detail));
     }

@@ -122,7 +122,7 @@ pub(crate) struct SnapshotCursor {
 
 /// The snapshot cannot be continued, because another one was begun.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another snapshot was begun before this one was written")]
+#[error("another snapshot was started before this one was written")]
 pub(crate) struct SnapshotSuperseded;
 
 impl ReplicaNodes {

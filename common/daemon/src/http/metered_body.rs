@@ -147,7 +147,7 @@ impl<B> MeteredBody<B> {
         let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(STALL_TIMEOUT)));
         ready!(stall.as_mut().poll(context));
         let seconds = STALL_TIMEOUT.as_secs();
-        Poll::Ready(format!("the client sent nothing for {seconds} s within a request").into())
+        Poll::Ready(format!("the client sent nothing for {seconds} s during a request").into())
     }
 }
 

@@ -67,7 +67,7 @@ impl<I: ReadHalf, O: WriteHalf> MaybeTlsStream<I, O> {
         let finished = handshake(&mut connection, &input, &output).await;
         finished.map_err(|error| tls.explain_accept_error(address, error))?;
         let Some(certificate) = PeerCertificate::from_connection(&connection, address) else {
-            return Err(io::Error::other("the client has shown no certificate"));
+            return Err(io::Error::other("the client presented no certificate"));
         };
         Ok((Self::encrypted(input, output, connection, None), certificate))
     }

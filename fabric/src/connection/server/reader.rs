@@ -187,7 +187,7 @@ fn answer_hello<S: BlockService>(
 ) -> Result<HelloAck, Goodbye> {
     let info = service.peer_info();
     let Some(version) = negotiate(hello.version_min, hello.version_max) else {
-        return Err(Goodbye::new(GoodbyeReason::WrongVersion, "no common version of the protocol"));
+        return Err(Goodbye::new(GoodbyeReason::WrongVersion, "no common protocol version"));
     };
     let accepts_any_cluster = hello.cluster_id.0 == [0; 16];
     if !accepts_any_cluster && hello.cluster_id != info.cluster_id {

@@ -13,11 +13,11 @@ pub enum GpuError {
     NoDriver,
     /// The library with the driver's name is the toolkit's stub, which serves only for linking.
     #[error(
-        "libcuda.so.1 is the toolkit's stub: remove its folder `stubs` from LD_LIBRARY_PATH, and install a CUDA driver"
+        "libcuda.so.1 is the toolkit's stub: remove its `stubs` directory from LD_LIBRARY_PATH, and install a CUDA driver"
     )]
     StubDriver,
     /// The library with the driver's name lacks a function that every supported driver has.
-    #[error("libcuda.so.1 lacks the function {function}: install a driver for CUDA 11.8 or newer")]
+    #[error("libcuda.so.1 does not have the function {function}: install a driver for CUDA 11.8 or newer")]
     IncompleteDriver {
         /// The name of the function.
         function: &'static str,
@@ -31,9 +31,7 @@ pub enum GpuError {
         version: i32,
     },
     /// The driver has refused to pin memory of the host.
-    #[error(
-        "the driver does not pin memory ({code}): raise `ulimit -l`, or the memory limit of the container"
-    )]
+    #[error("the driver does not pin memory ({code}): raise `ulimit -l`, or the container's memory limit")]
     NoPins {
         /// The driver's error code.
         code: String,

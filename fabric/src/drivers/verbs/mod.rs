@@ -112,7 +112,7 @@ fn registration_fix() -> &'static str {
         return "the NIC's tables are probably full; permit huge pages, which need fewer entries, or use less memory, at most \
                 `max_mr_size` in `ibv_devinfo -v`; in a rootless container, raise `ulimit -l`";
     }
-    "raise the limit of locked memory (`ulimit -l unlimited`; for a container the capability IPC_LOCK), or use less memory \
+    "raise the locked memory limit (`ulimit -l unlimited`; for a container the capability IPC_LOCK), or use less memory \
      than `max_mr_size` in `ibv_devinfo -v`"
 }
 

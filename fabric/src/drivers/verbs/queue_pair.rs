@@ -28,7 +28,7 @@ const PEER_ACCESS: u32 = access_flags::IBV_ACCESS_REMOTE_READ.0 | access_flags::
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WorkError {
     /// The peer does not answer.
-    #[error("the peer does not answer")]
+    #[error("the peer does not respond")]
     NoAnswer,
     /// The peer does not permit access to that memory.
     #[error("the peer does not allow access to its memory")]

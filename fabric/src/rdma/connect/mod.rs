@@ -31,7 +31,7 @@ pub(crate) enum RdmaConnectError {
     #[error(transparent)]
     Verbs(#[from] VerbsError),
     /// The peer was not found, or does not answer.
-    #[error("the peer does not answer")]
+    #[error("the peer does not respond")]
     Unreachable(#[source] io::Error),
     /// The peer refused the connection.
     #[error("the peer refused: {0}")]

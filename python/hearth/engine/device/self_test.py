@@ -74,16 +74,16 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
     try:
         child = Popen(command, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
     except OSError as error:
-        raise DeviceError(f"the process of the self-test does not start: {error}") from error
+        raise DeviceError(f"the self-test process does not start: {error}") from error
     try:
         output, errors = child.communicate(timeout=CHILD_SECONDS_MAX)
     except TimeoutExpired:
         # Nothing waits for the process, because one that hangs in the driver does not end.
         child.kill()
-        raise DeviceError(f"the self-test did not end within {CHILD_SECONDS_MAX} s; check the GPU with `nvidia-smi`") from None
+        raise DeviceError(f"the self-test did not finish within {CHILD_SECONDS_MAX} s; check the GPU with `nvidia-smi`") from None
 
     if child.returncode < 0:
-        raise DeviceError(f"the self-test was ended by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
+        raise DeviceError(f"the self-test was terminated by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
     # This is CUDA's error if the GPU admits only one process, which is the worker.
     if b"busy or unavailable" in errors:
         raise DeviceError("the GPU admits no process for the self-test; set its compute mode with `nvidia-smi -c DEFAULT`")
@@ -119,7 +119,7 @@ def check_paths(gpu: Gpu, client: AdapterClient, device: torch.device) -> SelfTe
             if path:
                 result.paths.append(path)
         except ConfigError as error:
-            problem = f"{transport} does not work: {error}; `hearth fabric probe` tests the way to each node"
+            problem = f"{transport} does not work: {error}; `hearth fabric probe` tests the path to each node"
             # This problem is kept apart, because the worker stops reporting it once RDMA has carried loads.
             if transport == "rdma":
                 result.rdma_problem = problem
@@ -152,13 +152,13 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
         snapshots = gpu.snapshot([block] * 3, cache.current_stream())
         contents_with_crc32 = {snapshot.read() for snapshot in snapshots}
         if contents_with_crc32 != {(read_bytes, zlib.crc32(read_bytes))}:
-            raise DeviceError(f"the kernel reads other bytes from the cache than PyTorch; {PORTABLE_FIX}")
+            raise DeviceError(f"the kernel reads different bytes from the cache than PyTorch; {PORTABLE_FIX}")
 
         # The kernel writes, and PyTorch reads.
         crc32 = gpu.write(block, write_bytes)
         cache.gather(pages, written)
         if crc32 != zlib.crc32(write_bytes) or not torch.equal(written, write_pattern):
-            raise DeviceError(f"the kernel writes other bytes to the cache than PyTorch; {PORTABLE_FIX}")
+            raise DeviceError(f"the kernel writes different bytes to the cache than PyTorch; {PORTABLE_FIX}")
     finally:
         cache.scatter(original, pages)
         wait_for_device(cache.device)
@@ -208,8 +208,8 @@ def main() -> None:
 
     Prints the result as JSON, or the reason for a failure as the last line of standard error.
     """
-    parser = argparse.ArgumentParser(description="Checks the paths between the nodes of Hearth and a GPU.")
-    parser.add_argument("addr", nargs="+", help="HOST:PORT of nodes, that of this host first")
+    parser = argparse.ArgumentParser(description="Checks the paths between Hearth's nodes and a GPU.")
+    parser.add_argument("addr", nargs="+", help="HOST:PORT of nodes, the local node first")
     parser.add_argument("--device", type=torch.device, default="cuda:0")
     parser.add_argument("--tls-dir")
     arguments = parser.parse_args()

@@ -145,9 +145,9 @@ class DeviceTransport:
 
         problems = [*self._test_result.problems, *self._remote_problems(self._remote_path)]
         if self._local_path.current != self._local_path.fastest:
-            problems.append("CPUs now copy the blocks of the node on this host; check the link of the GPU's NIC (`rdma link`)")
+            problems.append("CPUs now copy the local node's blocks; check the link of the GPU's NIC (`rdma link`)")
         if not paths and not problems:
-            problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
+            problems = ["No node has responded, so only the checksums verify its paths; start Hearth before the engine"]
 
         if paths != self._reported_paths or problems != self._reported_problems:
             self._report(paths, problems)
@@ -199,7 +199,7 @@ class DeviceTransport:
         if remote.current != remote.fastest:
             return [
                 f"Loads from other hosts have changed from {remote.fastest} to {remote.current}; "
-                "`hearth fabric probe` tests the way to each node"
+                "`hearth fabric probe` tests the path to each node"
             ]
         return []
 

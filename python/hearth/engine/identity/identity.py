@@ -24,7 +24,7 @@ from .weight_versions import WeightVersions
 
 log = logging.getLogger("hearth")
 
-NO_EPOCHS = EngineProblem("off", "no node has sent it the epochs of purges", "look for warnings of Hearth in the engine's log")
+NO_EPOCHS = EngineProblem("off", "no node has sent it the purge epochs", "look for Hearth's warnings in the engine's log")
 FOREIGN_BLOCKS = EngineProblem(
     "sharing",
     "it saves no prompt that it has received from another engine or may find in another store, whose weights are unknown",
@@ -216,7 +216,7 @@ class EngineIdentity:
             self.make_cache_stale()
             if not self.cache.is_empty:
                 self.cache.is_revoked = True
-                log.warning("the model was purged, but this engine keeps using its own caches until they are emptied")
+                log.warning("the model was purged, but this engine keeps using its prefix caches until they are emptied")
             # The blocks are being erased, and need no demotion.
             self.used_blocks = UsedBlocks()
         self._epochs = epochs

@@ -23,7 +23,7 @@ START_WAIT_SECONDS = 5
 """Longest time for which the start of an engine waits for the digests of a checkpoint. Large models take many minutes on a new
 host, which would exceed the timeouts of engines and of their probes."""
 STILL_READING = EngineProblem(
-    "off", "Hearth is still reading the files of the model to identify its weights", "wait; the engine's log shows the progress"
+    "off", "Hearth is still reading the model's files to identify its weights", "wait; the engine's log shows the progress"
 )
 UNREAD = "before the first step"
 """The substitute for a checksum that is not computed yet. No block is saved under it."""

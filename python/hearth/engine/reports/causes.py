@@ -33,7 +33,7 @@ class EngineProblem:
 
 def problem_of_error(effect: str, error: BaseException) -> EngineProblem:
     """Describes an exception on one of the adapter's threads, which continues. `effect` is a clause."""
-    return EngineProblem("sharing", f"{effect}: {type(error).__name__}: {error}", "see the stack in the log of the engine")
+    return EngineProblem("sharing", f"{effect}: {type(error).__name__}: {error}", "see the stack trace in the engine's log")
 
 
 SAVES_FAIL = EngineProblem(
@@ -44,7 +44,7 @@ SAVES_FAIL = EngineProblem(
 SAVES_SKIPPED = EngineProblem(
     "sharing",
     "it skips many saves, because its staging memory is full",
-    'use the default "staging_bytes" or shorter steps, and check the speed of the network with `hearth fabric probe` on its host',
+    'use the default "staging_bytes" or shorter steps, and check the network speed with `hearth fabric probe` on its host',
 )
 
 

@@ -67,7 +67,7 @@ def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard)
     if server_args["kv_events_config"]:
         forward_events(reporter, event_block_tokens(server_args))
     else:
-        log.info("this engine does not show its own cache to the router, because Hearth's plugin was not active at its start")
+        log.info("this engine does not report its prefix cache to the router, because Hearth's plugin was inactive at startup")
     # With disaggregated prefill, a decode engine receives computed prompts, which the prefill engine has already counted.
     if server_args["disaggregation_mode"] != "decode":
         _reporters[reporter] = guard

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
 SAVES_DROPPED = EngineProblem(
     "sharing",
     "it saves nothing, because its steps or its experts appear to have failed",
-    "look for errors in the log of the engine, and restart it",
+    "look for errors in the engine's log, and restart it",
 )
 
 
@@ -444,7 +444,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> KVConnectorPromMetrics:
         """Creates Hearth's Prometheus metrics. vLLM calls this at its start, and passes all later counters to their `observe`."""
         # This runs in the process of the frontend, which transfers nothing.
-        with Guard("vLLM", consequence="has no metrics of Hearth"):
+        with Guard("vLLM", consequence="exports no Hearth metrics"):
             export_engine_info(*args, **kwargs)
             return HearthPromMetrics(*args, **kwargs)
         # The guard has logged and suppressed an error.

@@ -14,7 +14,7 @@ COUNTERS = {
     "loaded_tcp_bytes": "Bytes that have reached the GPU by TCP.",
     "loaded_portable_bytes": "Bytes that a CPU has copied to staging memory, and PyTorch to the cache.",
     "load_failed_blocks": "Blocks that were stored in Hearth but not loaded in time, and were computed instead.",
-    "saved_blocks": "Blocks saved to Hearth, including those that were stored already.",
+    "saved_blocks": "Blocks saved to Hearth, including those that were already stored.",
     "saved_bytes": "Bytes of the saved blocks.",
     "save_failed_blocks": "Blocks that Hearth did not store in time.",
     "save_skipped_blocks": "Blocks that vLLM released before every worker had staging memory to save its part of them.",

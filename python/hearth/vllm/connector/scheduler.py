@@ -70,7 +70,7 @@ if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
     from vllm.v1.request import Request
 
-UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the log of the workers")
+UNREGISTERED_WORKERS = EngineProblem("off", "not all workers have started Hearth's connector", "see the workers' log")
 
 
 class Sharing(NamedTuple):

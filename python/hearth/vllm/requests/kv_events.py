@@ -24,7 +24,7 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
     The scheduler creates its publisher and its cache after the connector. A publisher in the engine's configuration receives the
     events too. An error becomes a problem of the engine.
     """
-    guard = Guard("vLLM", consequence="does not show its own cache to the router")
+    guard = Guard("vLLM", consequence="does not report its prefix cache to the router")
     guard.report_to(reporter)
     with guard:
         from msgspec import msgpack

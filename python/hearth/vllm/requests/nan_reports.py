@@ -20,7 +20,7 @@ log = logging.getLogger("hearth")
 
 COMPUTED_NAN = EngineProblem(
     "sharing",
-    "it has computed NaN, and shares no prompt that may reuse those blocks from its own cache",
+    "it has computed NaN, and shares no prompt that may reuse those blocks from its prefix cache",
     "check its GPUs and its log, then restart it, or empty its caches with /pause?mode=wait and /resume",
 )
 NO_NAN_CHECK = EngineProblem(

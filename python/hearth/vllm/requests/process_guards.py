@@ -9,7 +9,7 @@ MEDIA = Guard("vLLM", consequence="shares prompts only up to their first image")
 EMBEDDING_INPUTS = Guard("vLLM", consequence="may accept embeddings of images without --enable-mm-embeds")
 TOKEN_INPUTS = Guard("vLLM", consequence="may accept token ids in a chat without --enable-prompt-token-ids")
 EVENTS_PORT = Guard("vLLM", consequence="cannot listen at the address of --kv-events-port")
-HOST_EVENTS = Guard("vLLM", consequence="does not show its cache in host memory to the router")
+HOST_EVENTS = Guard("vLLM", consequence="does not report its host memory cache to the router")
 
 
 def report_process_problems(reporter: ProblemReporter) -> None:

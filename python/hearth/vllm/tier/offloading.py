@@ -76,7 +76,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
         """Adds the engine's id to the Prometheus metrics of vLLM's connector. vLLM calls this at its start."""
-        with Guard("vLLM", consequence="has no metrics of Hearth"):
+        with Guard("vLLM", consequence="exports no Hearth metrics"):
             export_engine_info(*args, **kwargs)
         return super().build_prom_metrics(*args, **kwargs)
 

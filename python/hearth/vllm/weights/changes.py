@@ -119,7 +119,7 @@ class EngineWeights:
         self._patches: Patches | None = None
         self._core = running_core()
         if self._core is None:
-            log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
+            log.warning("Hearth cannot watch this engine: after a weight update, reset its external caches")
         else:
             self._loaded_checksums = self._compute_checksums()
             self.identity.record_checksums(self._loaded_checksums, self._loaded_checksums)
@@ -149,7 +149,7 @@ class EngineWeights:
         if is_stale and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "vLLM's own caches have results of earlier weights, from before a purge or with NaN, and requests that use them "
+                "vLLM's caches have results of earlier weights, from before a purge or with NaN, and requests that use them "
                 "neither load nor store blocks; call /reset_prefix_cache%s and /reset_encoder_cache after each such event",
                 "?reset_external=true" if self._has_host_cache else "",
             )
@@ -315,7 +315,7 @@ class EngineWeights:
             result = reload()
         except BaseException:
             # The workers may have replaced some of the tensors.
-            self._record_change("a reload of the weights has failed")
+            self._record_change("a weight reload has failed")
             raise
         finally:
             self._is_reloading = False

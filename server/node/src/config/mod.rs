@@ -114,7 +114,7 @@ impl Config {
     /// Checks how the settings combine. The parsers have checked each single value.
     fn check(&self) -> Result<(), ConfigError> {
         if self.data_dir.as_os_str().is_empty() {
-            let problem = "name a folder for the data; the default needs XDG_DATA_HOME or HOME".into();
+            let problem = "name a data directory; the default needs XDG_DATA_HOME or HOME".into();
             return Err(ConfigError::InvalidValue { setting: "--data-dir", problem });
         }
         if self.join.is_empty() && self.expected_nodes.is_some_and(|count| count > 1) {
@@ -137,7 +137,7 @@ impl Config {
         // Without its mount, the node would create an empty store that fills the system's disk.
         if self.cold && !self.data_dir.is_dir() {
             let problem = format!(
-                "{} does not exist; mount the file system of this cold node, and create the folder there once",
+                "{} does not exist; mount the file system of this cold node, and create the directory there once",
                 self.data_dir.display()
             );
             return Err(ConfigError::InvalidValue { setting: "--data-dir", problem });

@@ -46,7 +46,7 @@ impl SettingsFile {
         tracing::info!(applied = %applied_keys.join(","), "reloaded the settings file");
         let keys_needing_restart = config.sources.changed_keys(&self.started_with, FIXED);
         if !keys_needing_restart.is_empty() {
-            tracing::warn!("changes of these settings need a restart: {}", keys_needing_restart.join(", "));
+            tracing::warn!("changes to these settings need a restart: {}", keys_needing_restart.join(", "));
         }
         self.current = config.sources;
     }

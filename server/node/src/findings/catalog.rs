@@ -111,7 +111,7 @@ pub(super) const METADATA_STOPPED: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "The metadata plane has stopped",
-    fix: "remove the cause, such as a full disk; restart the node if it does not continue by itself. It still \
+    fix: "remove the cause, such as a full disk; restart the node if it does not recover. It still \
           serves its blocks",
 };
 
@@ -151,7 +151,7 @@ pub(super) const TWO_CLUSTERS: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "There is another cluster with the same name",
-    fix: "restart the nodes of the wrong cluster with empty data folders. If both clusters are intended, \
+    fix: "restart the nodes of the wrong cluster with empty data directories. If both clusters are intended, \
           correct `--join`, or remove the hosts of the newer cluster from the older one with `hearth node \
           remove`",
 };
@@ -163,7 +163,7 @@ pub(super) const FOREIGN_SEED: FindingKind = FindingKind {
     scope: FindingScope::Node,
     title: "A seed belongs to another cluster",
     fix: "remove the address from `--join`. If this node should belong to that cluster, start it with an empty \
-          data folder",
+          data directory",
 };
 
 pub(super) const FOREIGN_CALLER: FindingKind = FindingKind {
@@ -189,7 +189,7 @@ pub(super) const SYNCS_SLOW: FindingKind = FindingKind {
     check: "raft",
     is_error: false,
     scope: FindingScope::Node,
-    title: "The disk of the Raft log is slow",
+    title: "The Raft log's disk is slow",
     fix: "check the disk of `--data-dir` with `iostat -x`, or move that directory to a disk without other load. \
           Faster nodes take the leadership and the vote meanwhile",
 };
@@ -200,7 +200,7 @@ pub(super) const DIRECTORY_FULL: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "The directory has reached its memory limit",
-    fix: "raise `--directory-memory` on the directory nodes, and restart them one after the other. While such \
+    fix: "raise `--directory-memory` on the directory nodes, and restart them one at a time. While such \
           a node leads, nodes evict old blocks for new ones although they have free space",
 };
 
@@ -210,8 +210,8 @@ pub(super) const DRIVE_FAILED: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "A drive has failed",
-    fix: "restore its mount or connection, and its blocks return; or replace it by an empty one at the same path. The \
-          node continues without it, and takes either by itself",
+    fix: "restore its mount or connection, and its blocks return; or replace it with an empty one at the same path. The \
+          node continues without it, and detects either automatically",
 };
 
 pub(super) const EXTENTS_FAILED: FindingKind = FindingKind {
@@ -239,7 +239,7 @@ pub(super) const BLOCKS_DISCARDED: FindingKind = FindingKind {
     check: "disk-errors",
     is_error: false,
     scope: FindingScope::Node,
-    title: "Stored blocks were discarded at a start",
+    title: "Stored blocks were discarded at startup",
     fix: "check `dmesg` and `smartctl -a` there, and then delete what was moved. Engines compute the lost blocks \
           again",
 };
@@ -249,7 +249,7 @@ pub(super) const COLD_BLOCKS_LOST: FindingKind = FindingKind {
     check: "disk-errors",
     is_error: false,
     scope: FindingScope::Node,
-    title: "Blocks of the remote storage are hidden or lost",
+    title: "Blocks in remote storage are hidden or lost",
     fix: "check the file server, and that the mount has the same files as before. Hidden blocks return with their \
           slab. Engines compute the lost ones again",
 };
@@ -278,7 +278,7 @@ pub(super) const DRIVE_WEAR: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Node,
     title: "Drives are written more than 3 times per day",
-    fix: "compare that with the endurance of the drives. Set or lower `--write-budget`, or add drives; `hearth size` \
+    fix: "compare that with the drives' endurance. Set or lower `--write-budget`, or add drives; `hearth size` \
           calculates both",
 };
 
@@ -316,8 +316,8 @@ pub(super) const PUT_CONFLICTS: FindingKind = FindingKind {
     check: "puts",
     is_error: false,
     scope: FindingScope::Node,
-    title: "Puts have another length than the stored blocks",
-    fix: "compare the models and the settings of the engines; two of them use the same keys for blocks of \
+    title: "Puts differ in length from the stored blocks",
+    fix: "compare the engines' models and settings; two of them use the same keys for blocks of \
           different sizes",
 };
 
@@ -326,7 +326,7 @@ pub(super) const TENANT_DISPLACES: FindingKind = FindingKind {
     check: "capacity",
     is_error: false,
     scope: FindingScope::Node,
-    title: "A tenant displaces the blocks of others",
+    title: "A tenant displaces other tenants' blocks",
     fix: "compare the tenants with `hearth namespace list`. Limit this one with `hearth namespace put NAME --quota \
           SIZE`, or add capacity if it needs the space",
 };
@@ -406,7 +406,7 @@ pub(super) const ENGINE_HASHES_UNKNOWN: FindingKind = FindingKind {
     check: "router",
     is_error: false,
     scope: FindingScope::Node,
-    title: "The router cannot find the stored blocks of engines",
+    title: "The router cannot find the engines' stored blocks",
     fix: "start all engines of the model with `hearth run`, which adds `--prefix-caching-hash-algo \
           sha256_cbor`. Until then they store and load blocks, but only their KV events guide the placement",
 };
@@ -437,7 +437,7 @@ pub(super) const NETWORK_FAULT: FindingKind = FindingKind {
     scope: FindingScope::Cluster,
     title: "Other nodes cannot use a host",
     fix: "check that host: its firewall for the ports of `--listen` (control) and `--data-listen` (data), its MTU \
-          (`ping -M do -s SIZE`), and its link. The node returns by itself",
+          (`ping -M do -s SIZE`), and its link. The node returns automatically",
 };
 
 pub(super) const LINK_FAILED: FindingKind = FindingKind {
@@ -455,7 +455,7 @@ pub(super) const DUPLICATE_NAME: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "Running nodes have the same name",
-    fix: "drain and remove one of them by its id, and start it with an empty data folder and another `--name`. \
+    fix: "drain and remove one of them by its id, and start it with an empty data directory and another `--name`. \
           Both serve meanwhile",
 };
 
@@ -465,7 +465,7 @@ pub(super) const DESCRIPTORS_EXHAUSTED: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "A node has no file descriptors left",
-    fix: "raise the limit of open files there (`ulimit -n`), or close the connections that use them",
+    fix: "raise the open file limit there (`ulimit -n`), or close the connections that use them",
 };
 
 pub(super) const FEW_VOTERS: FindingKind = FindingKind {
@@ -473,7 +473,7 @@ pub(super) const FEW_VOTERS: FindingKind = FindingKind {
     check: "raft",
     is_error: false,
     scope: FindingScope::Cluster,
-    title: "The loss of one voter would stop changes of metadata",
+    title: "The loss of one voter would stop metadata changes",
     fix: "run at least three nodes without `--storage-only`",
 };
 
@@ -522,7 +522,7 @@ pub(super) const ENGINE_OFF: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "Engines serve without Hearth",
-    fix: "depends on the cause, such as an unsupported release or a lack of GPU memory; the finding states it",
+    fix: "depends on the cause, such as an unsupported release or too little GPU memory; the finding states it",
 };
 
 pub(super) const ENGINE_ALONE: FindingKind = FindingKind {
@@ -539,7 +539,7 @@ pub(super) const ENGINE_LIMITED: FindingKind = FindingKind {
     check: "engines",
     is_error: false,
     scope: FindingScope::Cluster,
-    title: "Engines use Hearth only in part",
+    title: "Engines use Hearth only partially",
     fix: "depends on the cause, such as a slower path or saves that fail; the finding states it",
 };
 
@@ -549,9 +549,9 @@ pub(super) const PROMPTS_UNUSABLE: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "Engines compute prompts that are stored",
-    fix: "these prompts lack a snapshot of the model's windows or states. If the eviction age in `hearth \
+    fix: "these prompts have no snapshot of the model's windows or states. If the eviction age in `hearth \
           status` is short, add capacity. If the engines skip saves, raise their `staging_bytes`. Otherwise \
-          report the model and the flags of the engine as a bug",
+          report the model and the engine's flags as a bug",
 };
 
 pub(super) const LOADS_FAILING: FindingKind = FindingKind {
@@ -559,8 +559,8 @@ pub(super) const LOADS_FAILING: FindingKind = FindingKind {
     check: "engines",
     is_error: false,
     scope: FindingScope::Cluster,
-    title: "Lookups or loads of engines are late or fail",
-    fix: "run `hearth fabric probe` on the hosts of the engines, whose logs name the failed loads. On a slow \
+    title: "Engine lookups or loads are late or fail",
+    fix: "run `hearth fabric probe` on the engines' hosts; the engine logs name the failed loads. On a slow \
           network, raise their `lookup_timeout_ms` and `load_timeout_ms`",
 };
 
@@ -570,8 +570,8 @@ pub(super) const LOADS_NOT_ALLOWED: FindingKind = FindingKind {
     is_error: false,
     scope: FindingScope::Cluster,
     title: "Many requests are not allowed to load",
-    fix: "reset the engines' own caches after each update of the weights. Requests for the log probabilities \
-          or all routed experts of a prompt never load, because blocks lack them. Nothing is loaded after an \
+    fix: "reset the engines' prefix caches after each weight update. Requests for the log probabilities \
+          or all routed experts of a prompt never load, because blocks omit them. Nothing is loaded after an \
           image with a `uuid`",
 };
 
@@ -580,7 +580,7 @@ pub(super) const NO_ANSWER: FindingKind = FindingKind {
     check: "nodes",
     is_error: true,
     scope: FindingScope::Caller,
-    title: "Nodes do not answer",
+    title: "Nodes do not respond",
     fix: "start hearthd there, or read its log and `/readyz`; check the firewall for its `--listen` port. If \
           the host has another use now, remove the node with `hearth node remove ID --force`",
 };
@@ -599,6 +599,6 @@ pub(crate) const ROUTER_SILENT: FindingKind = FindingKind {
     check: "router",
     is_error: false,
     scope: FindingScope::Caller,
-    title: "The router does not answer",
-    fix: "wait some seconds: another directory node takes over if the majority of them is up",
+    title: "The router does not respond",
+    fix: "wait a few seconds: another directory node takes over if the majority of them is up",
 };

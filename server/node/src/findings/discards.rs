@@ -27,7 +27,7 @@ impl Discards {
             losses.push("the slabs had no index when the node started".into());
         }
         if report.has_lost_changes {
-            losses.push("the log of the index was damaged, and the newest blocks are lost".into());
+            losses.push("the index log was damaged, and the newest blocks are lost".into());
         }
         Self { damaged_indexes: report.damaged_indexes.clone(), losses, opened_at: Instant::now() }
     }

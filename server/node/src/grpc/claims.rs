@@ -49,7 +49,7 @@ impl ClaimService {
             // other would turn a refused read into several writes.
             let has_directory_answered = !answer.applied.is_empty();
             if !has_directory_answered {
-                let detail = "the lookup before the claim has no answer".into();
+                let detail = "the lookup before the claim got no response".into();
                 return Err(ReadError::NoDirectory { detail }.into());
             }
             return Ok(Some(index));

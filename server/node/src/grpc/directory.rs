@@ -390,6 +390,6 @@ fn freshness_of(message: Option<v1::Freshness>) -> Result<Freshness, Status> {
 fn status_of(error: &ReadError) -> Status {
     match error {
         ReadError::UnknownGroup { .. } => Status::invalid_argument(error.to_string()),
-        _ => Status::aborted(format!("{error}; retry, or request an answer of any age")),
+        _ => Status::aborted(format!("{error}; retry, or accept a response of any age")),
     }
 }

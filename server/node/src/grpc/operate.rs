@@ -148,9 +148,7 @@ impl Operate for OperateService {
         // An old state would show a new purge as finished.
         let is_current = self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
         if !is_current {
-            return Err(Status::unavailable(
-                "no leader has confirmed the state of the purges; see `hearth doctor`",
-            ));
+            return Err(Status::unavailable("no leader has confirmed the purge state; see `hearth doctor`"));
         }
         let unerased_node = Some(NodeId(request.get_ref().unerased_node_id)).filter(|node| node.0 != 0);
         Ok(Response::new(self.cluster.purges(unerased_node)))

@@ -77,7 +77,7 @@ impl NodeHealth {
         }
         let reason = parts.cluster.not_ready_reason();
         if reason.is_none() && !parts.cluster.knows_earlier_purges() {
-            return Some("the metadata of the cluster has not arrived yet".into());
+            return Some("the cluster metadata has not arrived yet".into());
         }
         reason
     }
@@ -141,7 +141,7 @@ mod tests {
         let health = NodeHealth::default();
         assert_eq!(health.not_ready_reason().unwrap(), "opening the block store and the metadata plane");
 
-        health.set_waiting("no seed answers".into());
-        assert_eq!(health.not_ready_reason().unwrap(), "no seed answers");
+        health.set_waiting("no seed responds".into());
+        assert_eq!(health.not_ready_reason().unwrap(), "no seed responds");
     }
 }

@@ -107,7 +107,7 @@ pub enum NodeError {
     Store(#[from] hearth_store::OpenError),
     /// The file that records the finished purges exists, but cannot be read.
     #[error(
-        "cannot read {}: {source}; check its permissions and the disk. If the file is lost, replace it by an empty \
+        "cannot read {}: {source}; check its permissions and the disk. If the file is lost, replace it with an empty \
          one, and the node erases all blocks outside the default namespace",
         path.display()
     )]
@@ -327,7 +327,7 @@ impl Node {
         let drain = async { tokio::join!(requests, self.cluster.shutdown(), self.frontend.routing.close()) };
         let drain_timeout = DRAIN_TIMEOUT.min(self.shutdown_timeout / 2);
         if tokio::time::timeout(drain_timeout, drain).await.is_err() {
-            tracing::warn!("aborting requests that did not end within {drain_timeout:?}");
+            tracing::warn!("aborting requests that did not finish within {drain_timeout:?}");
             self.tasks.abort_all();
         }
 

@@ -192,7 +192,7 @@ impl Node {
                 Err(error) => tracing::warn!(
                     %error, dir = %dir.display(),
                     "cannot share memory with clients on this host, which use TCP instead; choose another \
-                     folder with --socket-dir"
+                     directory with --socket-dir"
                 ),
             }
         }

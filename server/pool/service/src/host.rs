@@ -254,11 +254,11 @@ async fn await_answer<A>(
     match tokio::time::timeout(timeout, call).await {
         Ok(Ok(answer)) => Some(answer.into_inner()),
         Ok(Err(status)) => {
-            tracing::debug!(%status, "a call of the pool failed");
+            tracing::debug!(%status, "a pool call failed");
             None
         }
         Err(_) => {
-            tracing::debug!("a call of the pool was not answered in time");
+            tracing::debug!("a pool call timed out");
             None
         }
     }

@@ -48,7 +48,7 @@ pub fn describe_pool_metrics() {
     );
     describe_gauge!(
         "hearth_pool_popular_copy_bytes",
-        "Payload bytes of the additional copies of popular blocks on this node"
+        "Payload bytes in extra copies of popular blocks on this node"
     );
     describe_gauge!(
         "hearth_eviction_age_seconds",
@@ -56,7 +56,7 @@ pub fn describe_pool_metrics() {
     );
     describe_counter!(
         "hearth_client_put_bytes_total",
-        "Payload bytes of the new blocks of clients, without copies of other nodes"
+        "Payload bytes of new blocks from clients, excluding copies from other nodes"
     );
     describe_counter!(
         "hearth_nvme_written_bytes_by_cause_total",
@@ -64,7 +64,7 @@ pub fn describe_pool_metrics() {
     );
     describe_gauge!(
         "hearth_nvme_written_per_put_byte",
-        "Bytes written to the drives of this node for each byte that clients put on it, in about five minutes; 0 without puts"
+        "Bytes written to this node's drives for each byte that clients put on it, in about five minutes; 0 without puts"
     );
     describe_gauge!(
         "hearth_peer_slow",

@@ -20,7 +20,7 @@ pub(crate) struct ErrorResponse {
 pub(crate) enum JsonError {
     #[error("the request is not valid JSON for this call: {0}")]
     Invalid(#[from] serde_json::Error),
-    #[error("the request has too many values; send {JSON_VALUES_MAX} at the most besides the tokens")]
+    #[error("the request has too many values; send at most {JSON_VALUES_MAX} besides the tokens")]
     TooManyValues,
 }
 

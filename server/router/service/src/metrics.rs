@@ -149,10 +149,10 @@ pub fn describe_metrics() {
         "hearth_router_evicted_blocks_total",
         "Blocks that the router evicted from its index to free memory, counted once for each worker"
     );
-    describe_counter!("hearth_router_events_total", "KV events of engines that the router applied");
+    describe_counter!("hearth_router_events_total", "Engine KV events that the router applied");
     describe_counter!(
         "hearth_router_events_dropped_total",
-        "KV events of engines that the router ignored, by reason"
+        "Engine KV events that the router ignored, by reason"
     );
     describe_counter!(
         "hearth_router_invalid_batches_total",
@@ -160,11 +160,11 @@ pub fn describe_metrics() {
     );
     describe_counter!(
         "hearth_router_invalid_messages_total",
-        "Messages of publishers that are not KV event messages"
+        "Publisher messages that are not KV event messages"
     );
     describe_counter!(
         "hearth_router_workers_cleared_total",
-        "Times that the router discarded all it knew of a worker, by reason"
+        "Times that the router discarded its state for a worker, by reason"
     );
     describe_counter!(
         "hearth_router_loaded_bytes_total",
@@ -172,7 +172,7 @@ pub fn describe_metrics() {
     );
     describe_counter!(
         "hearth_router_prompt_tokens_total",
-        "Prompt tokens that engines have reported, by served model and source: engine for its own cache, hearth, or computed"
+        "Prompt tokens that engines have reported, by served model and source: engine for its prefix cache, hearth, or computed"
     );
     describe_counter!(
         "hearth_router_computed_tokens_total",
@@ -182,7 +182,7 @@ pub fn describe_metrics() {
     describe_gauge!("hearth_router_engines", "Running engines, by state: sharing, alone or off");
     describe_counter!(
         "hearth_router_saved_prefill_milliseconds_total",
-        "Estimate of the time in which engines would have computed the tokens that they loaded from Hearth, by served model"
+        "Estimated prefill time that engines saved by loading tokens from Hearth, by served model"
     );
     describe_counter!(
         "hearth_router_misses_total",
@@ -198,7 +198,7 @@ pub fn describe_metrics() {
     );
     describe_gauge!(
         "hearth_router_publishers",
-        "Followed publishers of KV events, by state: connected or disconnected"
+        "Followed KV event publishers, by state: connected or disconnected"
     );
 }
 

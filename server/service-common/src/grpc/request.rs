@@ -100,9 +100,7 @@ pub fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec<BlockK
 
 /// Parses the id of a pin, which the caller chooses.
 pub fn pin_id_of(bytes: &[u8]) -> Result<[u8; 16], Status> {
-    bytes
-        .try_into()
-        .map_err(|_| malformed(format!("the id of a pin must have 16 bytes, not {}", bytes.len())))
+    bytes.try_into().map_err(|_| malformed(format!("a pin id must have 16 bytes, not {}", bytes.len())))
 }
 
 /// Parses the number of an urgency.

@@ -28,7 +28,7 @@ pub fn status_of(error: &CommandError) -> Status {
         }
         // The detail may contain paths of this node's files, so it is only in the log.
         CommandError::Uncommitted(ProposeError::Stopped { group, .. }) => Status::unavailable(format!(
-            "group {group} has stopped on this node; use another node, and read the log of this one"
+            "group {group} has stopped on this node; use another node, and read this node's log"
         )),
         CommandError::Uncommitted(ProposeError::Refused { .. }) => Status::failed_precondition(detail),
     }

@@ -41,7 +41,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 pub enum EraseError {
     /// The index on disk has not recorded the removal, so the blocks may be back after a restart.
-    #[error("the index on disk refuses changes; free space on the file system of the data folder")]
+    #[error("the index on disk refuses changes; free space on the data directory's file system")]
     Index,
     /// A drive is out of service.
     #[error("{0}; repair or replace it, or remove it from --nvme-slab and destroy it")]
@@ -54,7 +54,7 @@ pub enum EraseError {
     Io(PathBuf, #[source] io::Error),
     /// The store was opened without its disk tier, whose folder this is.
     #[error(
-        "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that folder"
+        "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that directory"
     )]
     TierOff(PathBuf),
     /// A slab was replaced, or removed from the configuration, with its blocks.

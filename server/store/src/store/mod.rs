@@ -157,7 +157,7 @@ impl Store {
             let dropped = abandon_waiting_writes(core, nvme);
             tracing::warn!(
                 dropped,
-                "the time for the shutdown is over: blocks that were not put as durable are lost"
+                "the shutdown timeout has expired: blocks that were not put as durable are lost"
             );
         }
 

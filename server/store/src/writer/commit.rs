@@ -92,7 +92,7 @@ impl Writer {
             tracing::error!(
                 %error,
                 "the index on disk refuses changes: new blocks stay only in memory, durable puts are \
-                 refused; if the disk is full, free space on the file system of the data folder"
+                 refused; if the disk is full, free space on the data directory's file system"
             );
         }
 

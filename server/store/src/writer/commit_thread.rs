@@ -65,7 +65,7 @@ impl CommitCallback {
 impl Drop for CommitCallback {
     fn drop(&mut self) {
         if let Some(done) = self.0.take() {
-            done(Err(io::Error::other("the thread of the index has ended")));
+            done(Err(io::Error::other("the index thread has exited")));
         }
     }
 }
@@ -91,7 +91,7 @@ impl Drop for CommitThread {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread of the index panicked");
+            tracing::error!("the index thread panicked");
         }
     }
 }

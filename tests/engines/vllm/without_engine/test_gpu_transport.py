@@ -205,10 +205,10 @@ def test_a_fabric_that_was_dead_at_the_start_is_reported_until_it_works(monkeypa
     ("fault", "text"),
     [
         ("KernelFaults", "context was destroyed or has failed"),
-        ("KernelMisplaces", "other bytes"),
+        ("KernelMisplaces", "different bytes"),
         ("OldVersion", "too old: install"),
         ("Crashes", "signal"),
-        ("Hangs", "did not end"),
+        ("Hangs", "did not finish"),
     ],
 )
 def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, caplog, fault: str, text: str):
@@ -253,7 +253,7 @@ def test_wrong_bytes_by_gpudirect_select_the_next_path(fake_gpu: FakeGpu):
 
 
 def test_an_engine_starts_before_its_store(start, caplog):
-    assert start(addr="127.0.0.1:1").gpu is not None and "No node has answered" in caplog.text
+    assert start(addr="127.0.0.1:1").gpu is not None and "No node has responded" in caplog.text
 
 
 def test_a_forked_process_is_refused_and_the_parent_continues(start):

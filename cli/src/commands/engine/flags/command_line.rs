@@ -41,12 +41,12 @@ pub(super) enum FlagError {
     #[error("the engine's --{flag} is invalid: {problem}")]
     Invalid { flag: &'static str, problem: String },
     #[error(
-        "Hearth cannot merge its flags with {flag} in the engine's file of flags; move it to the command line"
+        "Hearth cannot merge its flags with {flag} in the engine's config file; move it to the command line"
     )]
     InConfigFile { flag: &'static str },
     #[error("the engine may read --{found} as --{flag}, which concerns Hearth; write its name in full")]
     Abbreviated { found: String, flag: &'static str },
-    #[error("--kv-events-port {port} leaves no port above it for the replay of events; choose a lower one")]
+    #[error("--kv-events-port {port} leaves no port above it for event replay; choose a lower one")]
     NoReplayPort { port: u16 },
 }
 
@@ -271,7 +271,7 @@ fn parse_flags(text: &str, section: Option<&str>) -> Result<BTreeMap<String, Opt
     let mapping = section.map_or(document, |section| &document[section]);
     for (key, value) in mapping.as_hash().ok_or("they are not a mapping")? {
         // The key may have inner keys after a dot. `<<` would include the flags of another mapping.
-        let key = key.as_str().filter(|key| *key != "<<").ok_or("a key is not the name of a flag")?;
+        let key = key.as_str().filter(|key| *key != "<<").ok_or("a key is not a flag name")?;
         let name = key.split('.').next().unwrap_or_default().replace('_', "-");
         match value {
             Yaml::Boolean(false) => flags.insert(format!("no-{name}"), None),

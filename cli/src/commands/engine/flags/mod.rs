@@ -39,7 +39,7 @@ impl ClusterAccess {
         if matches!(role, CertificateRole::Node | CertificateRole::Operator) {
             eprintln!(
                 "hearth: the certificate in {} has the role {}, with which the engine could change the whole cluster; \
-                 pass --tls-dir with a folder from `hearth certs issue namespace/default engine`",
+                 pass --tls-dir with a directory from `hearth certs issue namespace/default engine`",
                 dir.display(),
                 role.name()
             );
@@ -150,7 +150,7 @@ impl fmt::Display for Adapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::VllmConnector => "vLLM",
-            Self::VllmTier => "vLLM's own cache in host memory",
+            Self::VllmTier => "vLLM's cache in host memory",
             Self::SglangHiCache => "SGLang's HiCache",
             Self::SglangLinker => "SGLang's linker",
         })

@@ -88,7 +88,7 @@ fn add_flags_for_role(
     let reason = "the router cannot compute those hashes from tokens";
     command.require("prefix-caching-hash-algo", "sha256_cbor", reason)?;
     if settings.priority {
-        command.require("scheduling-policy", "priority", "--priority needs another order of requests")?;
+        command.require("scheduling-policy", "priority", "--priority needs priority scheduling")?;
     }
     if let Some(mut events) = kv_events_config(settings, command)? {
         events["enable_kv_cache_events"] = json!(true);

@@ -48,7 +48,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const _: () = assert!(
     REPORT_WAIT.as_millis() < PEER_CALL_TIMEOUT.as_millis(),
-    "a report must not wait for the timeout of a node that does not answer"
+    "a report must not wait for the timeout of a node that does not respond"
 );
 
 /// The status of a node, or why there is none.
@@ -231,7 +231,7 @@ impl ClusterView {
     async fn update_answer(&self, node_id: u64, channel: Option<Channel>) {
         let answer = match timeout(PEER_CALL_TIMEOUT, self.read_status(node_id, channel)).await {
             Ok(answer) => answer,
-            Err(_) => Err(format!("no answer within {PEER_CALL_TIMEOUT:?}")),
+            Err(_) => Err(format!("no response within {PEER_CALL_TIMEOUT:?}")),
         };
         self.answers.lock().insert(node_id, answer);
     }
@@ -249,7 +249,7 @@ impl ClusterView {
 
         let status = response.map_err(|error| error.message().to_owned())?.into_inner();
         if status.cluster_id[..] != self.cluster.cluster_id().0 || status.node_id != node_id {
-            return Err("another node answers at its address".to_owned());
+            return Err("another node responds at its address".to_owned());
         }
         Ok(status)
     }

@@ -52,7 +52,6 @@ impl RouterStatus {
         if let Some(error) = answer["error"].as_str() {
             return Err(error.to_owned());
         }
-        serde_json::from_value(answer)
-            .map_err(|error| format!("the answer of the router is invalid: {error}"))
+        serde_json::from_value(answer).map_err(|error| format!("the router's response is invalid: {error}"))
     }
 }

@@ -97,7 +97,7 @@ impl StatusRelay for ReportedStatuses {
         let is_own_cluster = status.cluster_id[..] == self.cluster.cluster_id().0;
         if !is_own_cluster || self.cluster.node(NodeId(node_id)).is_none() {
             return Err(Status::failed_precondition(format!(
-                "node {node_id} is no member of this node's cluster"
+                "node {node_id} is not a member of this node's cluster"
             )));
         }
         self.reports.lock().insert(node_id, StatusReport { status, received_at: Instant::now() });

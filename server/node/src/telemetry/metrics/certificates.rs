@@ -37,7 +37,7 @@ pub(crate) fn export(tls: &Tls) {
 pub(super) fn describe_metrics() {
     describe_gauge!(
         METRIC,
-        "When a certificate expires, in seconds since 1970, by role: that of this node, of its authority, and the \
+        "Certificate expiry time in Unix seconds, by role: this node's, its authority's, and the \
          earliest of each role and namespace among its callers"
     );
 }

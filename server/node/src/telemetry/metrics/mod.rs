@@ -238,33 +238,33 @@ pub(crate) fn describe_metrics() {
     describe_cluster();
     describe_replication();
     describe_gauge!("hearth_ready", "1 if this node is ready, as /readyz reports it, otherwise 0");
-    describe_gauge!("hearth_build_info", "Always 1; the label is the version of this node");
+    describe_gauge!("hearth_build_info", "Always 1; the label is this node's version");
     describe_gauge!(
         "hearth_last_fault_timestamp_seconds",
-        "When this node last observed a fault of a kind, in seconds since 1970; 0 if there was none since its start"
+        "When this node last observed a fault of a kind, in Unix seconds; 0 if there was none since it started"
     );
-    describe_gauge!("hearth_budget_used_bytes", "Memory in use of a budget: durable_puts or router");
+    describe_gauge!("hearth_budget_used_bytes", "Memory in use, by budget: durable_puts or router");
     describe_gauge!("hearth_budget_limit_bytes", "Size of a memory budget, in bytes");
 }
 
 fn describe_store() {
-    describe_gauge!("hearth_tier_capacity_bytes", "Capacity of a tier of this node, in bytes");
-    describe_gauge!("hearth_tier_used_bytes", "Bytes in use in a tier of this node, padding included");
-    describe_gauge!("hearth_tier_blocks", "Blocks in a tier of this node");
+    describe_gauge!("hearth_tier_capacity_bytes", "Capacity of a tier on this node, in bytes");
+    describe_gauge!("hearth_tier_used_bytes", "Bytes in use in a tier on this node, padding included");
+    describe_gauge!("hearth_tier_blocks", "Blocks in a tier on this node");
     describe_counter!(
         "hearth_gets_total",
         "Blocks requested from this node, by the tier that had them; tier none counts misses"
     );
     describe_counter!("hearth_puts_total", "Blocks stored on this node");
     describe_counter!("hearth_put_bytes_total", "Payload bytes stored on this node");
-    describe_counter!("hearth_evicted_blocks_total", "Blocks evicted from a tier of this node");
+    describe_counter!("hearth_evicted_blocks_total", "Blocks evicted from a tier on this node");
     describe_counter!("hearth_corrupt_blocks_total", "Blocks that failed their checksum when they were read");
     describe_counter!(
         "hearth_put_conflicts_total",
         "Puts refused because the key is stored with another length"
     );
     describe_gauge!("hearth_pinned_bytes", "Payload bytes of pinned blocks, at least 4 KiB each");
-    describe_gauge!("hearth_store_index_bytes", "Memory used by the index of the block store, in bytes");
+    describe_gauge!("hearth_store_index_bytes", "Memory used by the block store's index, in bytes");
     describe_counter!("hearth_nvme_io_errors_total", "Reads and writes that an NVMe device failed");
     describe_counter!(
         "hearth_nvme_stale_reads_total",
@@ -272,11 +272,11 @@ fn describe_store() {
     );
     describe_counter!(
         "hearth_nvme_written_bytes_total",
-        "Bytes written to NVMe, including footers, padding and the zeros of erasures"
+        "Bytes written to NVMe, including footers, padding and zeros written by erasures"
     );
     describe_counter!("hearth_nvme_written_payload_bytes_total", "Payload bytes written to NVMe");
     describe_gauge!("hearth_nvme_payload_bytes", "Payload bytes of the blocks on NVMe");
-    describe_gauge!("hearth_nvme_pending_writes", "Blocks that wait to be written to NVMe");
+    describe_gauge!("hearth_nvme_pending_writes", "Blocks waiting to be written to NVMe");
     describe_counter!(
         "hearth_nvme_rejected_blocks_total",
         "Blocks not written to NVMe because of their low priority"
@@ -285,7 +285,7 @@ fn describe_store() {
         "hearth_nvme_dropped_writes_total",
         "Blocks not written to NVMe because it had no free space, refused them or was too slow"
     );
-    describe_gauge!("hearth_nvme_deferred_blocks", "Blocks that wait in memory for the write budget");
+    describe_gauge!("hearth_nvme_deferred_blocks", "Blocks waiting in memory for the write budget");
     describe_gauge!(
         "hearth_nvme_hidden_blocks",
         "Blocks on drives that are out of service, which return with their drives"
@@ -321,19 +321,16 @@ fn describe_cluster() {
     describe_gauge!("hearth_raft_term", "Current term of a Raft group, as this node knows it");
     describe_gauge!(
         "hearth_raft_leader_node_id",
-        "Id of the last leader of a Raft group that this node knows, which may have failed since; 0 if it knows none"
+        "Id of a Raft group's last known leader, which may have failed since; 0 if this node knows none"
     );
-    describe_gauge!(
-        "hearth_raft_applied_index",
-        "Index of the last log entry of a Raft group that this node applied"
-    );
+    describe_gauge!("hearth_raft_applied_index", "Last log index that this node applied in a Raft group");
     describe_gauge!("hearth_directory_node", "1 on a directory node, 0 on a storage node");
     describe_gauge!(
         "hearth_directory_memory_bytes",
         "Memory used by this node's copy of the directory, in bytes; --directory-memory limits it"
     );
     describe_gauge!("hearth_directory_blocks", "Blocks with at least one replica in a directory group");
-    describe_gauge!("hearth_nodes", "Nodes of the cluster, by state");
+    describe_gauge!("hearth_nodes", "Cluster nodes, by state");
 }
 
 fn describe_replication() {
@@ -343,12 +340,12 @@ fn describe_replication() {
     );
     describe_gauge!(
         "hearth_replication_lag_seconds",
-        "Time for which the oldest new block has waited for the transfer of its replica"
+        "Time that the oldest new block has waited for replication"
     );
     describe_counter!("hearth_replicated_blocks_total", "Replicas that this node copied to other nodes");
     describe_counter!(
         "hearth_replicated_bytes_total",
-        "Payload bytes of the replicas that this node copied to other nodes"
+        "Payload bytes of replicas that this node copied to other nodes"
     );
     describe_counter!(
         "hearth_replication_failures_total",
@@ -358,9 +355,9 @@ fn describe_replication() {
         "hearth_replication_searches_total",
         "Completed searches for blocks with too few replicas"
     );
-    describe_gauge!("hearth_under_replicated_blocks", "Blocks of this node that wait for a missing replica");
+    describe_gauge!("hearth_under_replicated_blocks", "Blocks on this node that wait for a missing replica");
     describe_gauge!(
         "hearth_under_replicated_bytes",
-        "Payload bytes of the blocks of this node that wait for a missing replica"
+        "Payload bytes of blocks on this node that wait for a missing replica"
     );
 }

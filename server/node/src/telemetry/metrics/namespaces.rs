@@ -51,24 +51,24 @@ pub(crate) fn export_pins(cluster: &Cluster) {
 pub(super) fn describe_metrics() {
     describe_gauge!(
         "hearth_namespace_used_bytes",
-        "Payload bytes of a namespace in a tier of this node. Only the node's 64 largest namespaces have this series and \
+        "Payload bytes of a namespace in a tier on this node. Only the node's 64 largest namespaces have this series and \
          the counters"
     );
     describe_counter!(
         "hearth_namespace_hit_bytes_total",
-        "Bytes that gets of a namespace have found on this node"
+        "Bytes that a namespace's gets have found on this node"
     );
     describe_counter!(
         "hearth_namespace_put_bytes_total",
-        "Bytes of the new blocks that a namespace has put on this node, without copies from other nodes"
+        "Bytes of new blocks that a namespace has put on this node, excluding copies from other nodes"
     );
     describe_counter!(
         "hearth_namespace_evicted_bytes_total",
-        "Bytes of a namespace that this node has evicted from its last tier, for lack of space or for the quota"
+        "Bytes of a namespace that this node has evicted from its last tier, to free space or to enforce the quota"
     );
     describe_counter!(
         "hearth_namespace_displaced_bytes_total",
-        "Bytes of other namespaces, used within the last hour, that this node has evicted for the puts of a namespace"
+        "Bytes of other namespaces, used within the last hour, that this node has evicted for a namespace's puts"
     );
     describe_gauge!(
         "hearth_namespace_pinned_bytes",

@@ -139,7 +139,7 @@ pub(super) fn refresh_process_counters() {
 pub(super) fn describe_metrics() {
     describe_counter!(
         "hearth_rdma_registrations_total",
-        "Registrations of memory with RDMA devices: the arena at the start, and one for each connection"
+        "RDMA memory registrations: the arena at startup, and one for each connection"
     );
     describe_counter!(
         "hearth_transferred_bytes_total",

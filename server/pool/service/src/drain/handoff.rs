@@ -41,7 +41,7 @@ pub enum HandoffError {
     #[error("the node is still storing new blocks")]
     Busy,
     /// The call to the other node failed for this reason.
-    #[error("the node does not answer: {0}")]
+    #[error("the node does not respond: {0}")]
     NoAnswer(String),
 }
 

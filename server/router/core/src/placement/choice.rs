@@ -67,7 +67,7 @@ pub struct Placement {
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum ExclusionReason {
     /// The worker does not respond.
-    #[error("it does not answer")]
+    #[error("it does not respond")]
     Offline,
     /// The prompt does not fit into the worker's memory, even if the worker is idle.
     #[error("the request needs {blocks} blocks, and the worker's memory has {blocks_max}")]

@@ -162,7 +162,7 @@ impl WorkerState {
 impl ReportedUtilization {
     pub(super) fn check(self) -> Result<(), RangeError> {
         for figure in [self.waiting_requests, self.waiting_tokens, self.running_sequences, self.blocks] {
-            check_count("a figure of a worker's load", figure, 0, PLACEMENT_COUNT_MAX)?;
+            check_count("a worker's load metric", figure, 0, PLACEMENT_COUNT_MAX)?;
         }
         Ok(())
     }

@@ -30,7 +30,7 @@ pub(super) enum RequestError {
     LoraId,
     #[error("hashes already include the salt; omit `cache_salt`")]
     SaltWithHashes,
-    #[error("the name of a tenant must not begin with a control character; remove it")]
+    #[error("a tenant name must not start with a control character; remove it")]
     MarkedTenant,
 }
 

@@ -76,7 +76,7 @@ pub(crate) enum RouterUnavailable {
     #[error("the call was forwarded to node {name:?}, which is not the router now; retry")]
     NotRouter { name: String },
     #[error(
-        "the router on node {name:?} does not answer ({cause}); retry, another node takes over if it has failed"
+        "the router on node {name:?} does not respond ({cause}); retry, another node takes over if it has failed"
     )]
     Unanswered { name: String, cause: String },
     #[error("the namespace was deleted during this call")]

@@ -20,7 +20,7 @@ macro_rules! call {
                 (status = 429, body = ErrorResponse, description = "All workers are full, or the router has \
                                                                     reached a limit"),
                 (status = 503, body = ErrorResponse, description = "No worker is available, the router does not \
-                                                                    answer, or the node is stopping; retry"),
+                                                                    respond, or the node is stopping; retry"),
             )
         )]
         #[allow(dead_code, reason = "the macro `utoipa::path` needs a function")]

@@ -17,7 +17,7 @@ pub(crate) enum AddressError {
     #[error("{0:?} is not the address of a publisher; write tcp://host:port")]
     Form(String),
     #[error(
-        "{0:?} is a listening address, which other hosts cannot connect to; replace {1:?} by the name of its \
+        "{0:?} is a listening address, which other hosts cannot connect to; replace {1:?} with the name of its \
          host"
     )]
     Wildcard(String, String),

@@ -258,7 +258,7 @@ impl EngineFeed {
                 instance = self.worker.instance(),
                 published,
                 registered,
-                "an engine publishes blocks of another size than it is registered with, so the router does not know \
+                "an engine publishes a block size that differs from its registration, so the router does not know \
                  its cache; register it with the published block size"
             );
         }

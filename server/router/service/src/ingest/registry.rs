@@ -476,7 +476,7 @@ impl Registry {
         let key = source.key();
         let EngineKey { partition, worker } = key.clone();
         let endpoint = source.registration().map(|registration| registration.endpoint.to_string());
-        tracing::info!(%partition, %worker, endpoint, "following a publisher of KV events");
+        tracing::info!(%partition, %worker, endpoint, "following a KV event publisher");
 
         let namespace = partition.namespace();
         let fleet = self.fleets.of(namespace);

@@ -73,7 +73,7 @@ pub(super) fn running_engines(
         if process.must_be_emptied(epochs) {
             problems.push(EngineProblem {
                 state: SharingState::Sharing.into(),
-                cause: "its own cache is older than a purge, so its answers may be wrong, and it does not share the \
+                cause: "its prefix cache is older than a purge, so its answers may be wrong, and it does not share the \
                     prompts in that cache".into(),
                 fix: "empty the engine's caches or restart it; see \"Answers are wrong\" in Troubleshooting".into(),
             });
@@ -91,7 +91,7 @@ pub(super) fn running_engines(
         if process.has_ignored_priority(now_ms) {
             problems.push(EngineProblem {
                 state: SharingState::Sharing.into(),
-                cause: "it ignores the priorities that its requests have".into(),
+                cause: "it ignores the priorities of its requests".into(),
                 fix: "add --priority to `hearth run`, and restart the engine".into(),
             });
         }

@@ -56,7 +56,7 @@ impl SlabFile {
         let mut file = open_direct(path, kind)?;
         let len_bytes = match kind {
             FileKind::File => {
-                sync_folder_of(path).map_err(io_error("sync the folder of", path))?;
+                sync_folder_of(path).map_err(io_error("sync the parent directory of", path))?;
                 file.metadata().map_err(io_error("read the length of", path))?.len()
             }
             FileKind::BlockDevice => {

@@ -60,7 +60,7 @@ pub(crate) struct CreateOptions {
 impl RocksDiskIndex {
     /// Opens the index in `dir`, or creates it. An index of format 4 is migrated first.
     pub(crate) fn open(dir: &Path, create_options: CreateOptions) -> Result<Self, OpenError> {
-        let mut log_progress = |entries| tracing::debug!(entries, "the migration of the index continues");
+        let mut log_progress = |entries| tracing::debug!(entries, "the index migration continues");
         Self::open_with_progress(dir, create_options, &mut log_progress)
     }
 
@@ -119,13 +119,13 @@ impl RocksDiskIndex {
     /// Converts an index of format 4, or continues a conversion that was interrupted.
     fn migrate_from_4(&self, progress: &mut dyn FnMut(u64)) -> Result<(), OpenError> {
         let next_generation = self.metadata()?.generation;
-        tracing::info!(dir = %self.dir.display(), "migrating the index of blocks from format 4 to {FORMAT}");
+        tracing::info!(dir = %self.dir.display(), "migrating the block index from format 4 to {FORMAT}");
         self.write_format(MIGRATING_FROM_4)?;
         let entries = format_4::convert_entries(self.db(), self.family(BLOCKS), next_generation, progress)
             .map_err(|error| open_error(&self.dir, &error))?;
         // RocksDB syncs its earlier logs too, so the converted entries are durable before the format.
         self.write_format(FORMAT)?;
-        tracing::info!(entries, "the index of blocks is migrated");
+        tracing::info!(entries, "the block index is migrated");
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl RocksDiskIndex {
         self.db =
             Some(Self::open_database(&self.dir, DBRecoveryMode::PointInTime).map_err(io::Error::other)?);
         self.must_reopen = false;
-        tracing::info!(dir = %self.dir.display(), "the index of blocks on disk is writable again");
+        tracing::info!(dir = %self.dir.display(), "the block index on disk is writable again");
         Ok(())
     }
 

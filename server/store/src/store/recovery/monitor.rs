@@ -61,7 +61,7 @@ impl MonitorThread {
     pub(super) fn stop(self) {
         drop(self.stop_sender);
         if self.thread.join().is_err() {
-            tracing::error!("the monitor of a drive panicked");
+            tracing::error!("a drive monitor panicked");
         }
     }
 }

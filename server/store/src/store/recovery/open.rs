@@ -123,17 +123,17 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     };
 
     let dir = &nvme.dir;
-    std::fs::create_dir_all(dir).map_err(OpenError::io(format!("create the folder {}", dir.display())))?;
+    std::fs::create_dir_all(dir).map_err(OpenError::io(format!("create the directory {}", dir.display())))?;
     let probed = ProbedSlabs::probe(nvme)?;
     // Nothing is written before the index has granted its lock.
     let known_store = probed.store_id(nvme);
     let is_index_lost = known_store.is_some() && !RocksDiskIndex::exists(dir);
     let damaged_indexes = damaged::copies_of(&RocksDiskIndex::path_in(dir))
-        .map_err(OpenError::io(format!("read the folder {}", dir.display())))?;
+        .map_err(OpenError::io(format!("read the directory {}", dir.display())))?;
     let create_options = create_options(config, &clock, known_store)?;
     let disk_index = RocksDiskIndex::open(dir, create_options)?;
     let has_lost_changes = disk_index.has_lost_changes;
-    let register = SlabRegister::read(dir).map_err(OpenError::io("read the register of slabs"))?;
+    let register = SlabRegister::read(dir).map_err(OpenError::io("read the slab register"))?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, &register, clock.unix_ms())?;
     register_slabs(register, nvme, &slabs);
@@ -203,7 +203,7 @@ fn recover_and_start_threads(
             slab: position,
             superblock: slab.superblock.clone(),
         };
-        let thread = monitor.spawn().map_err(OpenError::io("start the monitor of a drive"))?;
+        let thread = monitor.spawn().map_err(OpenError::io("start a drive monitor"))?;
         monitors.push(thread);
     }
 
@@ -293,7 +293,7 @@ fn volume_slabs(config: &StoreConfig, nvme: &NvmeConfig, slabs: &[StartedSlab]) 
 
 /// Starts the durability thread and the thread of the index.
 fn spawn_writer(core: &Arc<Core>, disk_index: Box<dyn DiskIndex>) -> Result<JoinHandle<()>, OpenError> {
-    let commits = CommitThread::spawn(disk_index).map_err(OpenError::io("start the thread of the index"))?;
+    let commits = CommitThread::spawn(disk_index).map_err(OpenError::io("start the index thread"))?;
     let writer = Writer::new(Arc::clone(core), Box::new(commits));
     std::thread::Builder::new()
         .name("hearth-durable".into())

@@ -60,7 +60,10 @@ fn a_folder_of_an_earlier_build_is_refused_and_left_unchanged() {
         let before = read_files(dir.path());
         let error = Store::open(config(Some(dir.path()), 1, 4)).err().expect("the folder is refused");
         assert!(matches!(error, OpenError::EarlierBuild { .. }), "{error}");
-        assert!(error.to_string().contains(&format!("empty the folder {}", dir.path().display())), "{error}");
+        assert!(
+            error.to_string().contains(&format!("empty the directory {}", dir.path().display())),
+            "{error}"
+        );
         assert!(read_files(dir.path()) == before, "the folder has changed: {error}");
     }
 }

@@ -39,7 +39,7 @@ export function capacityCurve({ hit_rates: curve, capacity_tier: tier }) {
     id: "capacity-curve",
     title: `Would more ${tier} help?`,
     scope: ALL_NODES,
-    note: "Estimated share of the looked-up blocks that would be stored, from the traffic of the last hours.",
+    note: "Estimated share of the looked-up blocks that would be stored, from the last few hours of traffic.",
     isWide: true,
   };
   if (!curve) return card(heading, element("p.empty", {}, "No estimate from a leader at the moment."));
@@ -53,7 +53,7 @@ export function capacityCurve({ hit_rates: curve, capacity_tier: tier }) {
   );
   // The largest capacity is left out, because the sample never tracks more than that.
   const mayRise = points.slice(0, -1).some((point) => point.capacity_bytes > tracked_bytes);
-  const caveat = `The traffic so far has ${bytes(tracked_bytes)} of different blocks. Larger sizes may still gain hits.`;
+  const caveat = `The traffic so far has ${bytes(tracked_bytes)} of distinct blocks. Larger sizes may still gain hits.`;
   return card(
     heading,
     element("dl.tiles.points", {}, tiles),
@@ -78,7 +78,7 @@ function poolTiles(pool) {
       id: "eviction-age",
       title: "Eviction age",
       figure: duration(pool.eviction_age_s),
-      detail: pool.eviction_age_s === null ? "No recent evictions" : "From the last use of a block to its eviction",
+      detail: pool.eviction_age_s === null ? "No recent evictions" : "From a block's last use to its eviction",
     }),
     tile({
       id: "drive-writes",
@@ -169,7 +169,7 @@ export function nodes(cluster, rates) {
       label: "Nodes",
       rows: cluster.nodes.toSorted((a, b) => position(a) - position(b)),
       columns,
-      empty: "The list of nodes has not arrived yet.",
+      empty: "The node list has not arrived yet.",
       isWide: true,
     }),
   );

@@ -21,7 +21,7 @@ const CAUSES = [
   { field: "unusable", title: "Stored but unusable", meaning: "A snapshot of the windows or states is missing." },
   { field: "cheaper_to_compute", title: "Cheaper to compute", meaning: "A load would have taken longer." },
   { field: "late_or_failed", title: "Late or failed", meaning: "A lookup or a load did not succeed in time." },
-  { field: "not_allowed", title: "Not allowed to load", meaning: "Stored blocks could have changed the answer." },
+  { field: "not_allowed", title: "Not allowed to load", meaning: "Stored blocks could have changed the output." },
 ];
 
 /** The commands with which to begin until an engine connects, with the flags that reach this node. */

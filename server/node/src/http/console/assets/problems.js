@@ -13,7 +13,7 @@ export function connectionProblem({ status, message }) {
       isError: true,
       title: "This node refuses the console",
       detail: sentence(message),
-      fix: "Open the page under the IP address of the node, or correct what the message names. With TLS, use a certificate with the role reader or operator.",
+      fix: "Open the page at the node's IP address, or correct what the message names. With TLS, use a certificate with the role reader or operator.",
     };
   }
 
@@ -21,9 +21,9 @@ export function connectionProblem({ status, message }) {
   const cause = status ? sentence(message) : "The node has stopped, or the network to it has failed.";
   return {
     isError: true,
-    title: "This node does not answer",
-    detail: `${cause} The page retries by itself.`,
-    fix: "Open the console of another node. On the host of this one, read its log.",
+    title: "This node does not respond",
+    detail: `${cause} The page retries automatically.`,
+    fix: "Open another node's console, and read this node's log on its host.",
     command: "journalctl -u hearthd -n 50",
   };
 }

@@ -138,7 +138,7 @@ export function sessions(router) {
       id: "sessions",
       title: "Sessions",
       scope: ROUTER,
-      note: "The latest sessions of gateways, with the share of their tokens that the router expected to be cached.",
+      note: "The latest gateway sessions, with the share of their tokens that the router expected to be cached.",
     },
     table({ label: "Sessions", rows, columns, empty }),
   );
@@ -198,7 +198,7 @@ function presentState(answer) {
     ];
     content.push(table({ label: "Where the prefix ends", rows: prefixEnds, columns }));
   }
-  if (unresponsiveNodes.length > 0) content.push(paragraph(`No answer from ${unresponsiveNodes.join(", ")}.`));
+  if (unresponsiveNodes.length > 0) content.push(paragraph(`No response from ${unresponsiveNodes.join(", ")}.`));
   return content;
 }
 

@@ -44,7 +44,7 @@ pub enum Query<'a> {
 pub enum QueryError {
     /// The chain has too many blocks. The caller queries its first blocks.
     #[error(
-        "the chain has {blocks} blocks, and a query {QUERY_BLOCKS_MAX} at the most: query its first blocks"
+        "the chain has {blocks} blocks, but a query allows at most {QUERY_BLOCKS_MAX}: query its first blocks"
     )]
     TooManyBlocks {
         /// The number of blocks in the query.

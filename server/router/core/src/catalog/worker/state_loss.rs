@@ -23,7 +23,7 @@ impl StateLoss {
         match self {
             Self::Cleared => "the engine cleared its cache",
             Self::Restarted => "the engine restarted",
-            Self::EventsLost => "events of the engine were lost",
+            Self::EventsLost => "the engine's events were lost",
             Self::TooManyBlocks => "the worker holds more blocks than the router remembers",
             Self::MemoryFull => "the router's memory budget was exceeded (--router-memory)",
             Self::Unregistered => "the worker was unregistered",

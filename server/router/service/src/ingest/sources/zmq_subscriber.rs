@@ -72,7 +72,7 @@ impl AsRef<[u8]> for EventPayload {
 enum ConnectionLost {
     #[error(transparent)]
     Zmtp(#[from] ZmtpError),
-    #[error("the publisher does not answer")]
+    #[error("the publisher does not respond")]
     Unresponsive,
 }
 
@@ -113,7 +113,7 @@ impl ZmqSubscriber {
                 let connect_deadline = started_at + Duration::from_millis(PUBLISHER_CONNECT_MS);
                 sleep_until(connect_deadline.into()).await;
                 let public_reason =
-                    "no publisher of KV events answers at this address; the log of the node has the cause";
+                    "no KV event publisher responds at this address; the node's log has the cause";
                 self.report_disconnection(public_reason, &cause);
                 pause = (pause * 2).min(PUBLISHER_RETRY_MAX);
             }
@@ -136,7 +136,7 @@ impl ZmqSubscriber {
         if has_changed {
             tracing::info!(
                 endpoint = %self.endpoint, reason = %cause,
-                "lost the connection to a publisher of KV events"
+                "lost the connection to a KV event publisher"
             );
         }
     }
@@ -314,7 +314,7 @@ impl ZmqSubscriber {
     fn record_invalid_message(&self, error: &hearth_router::events::FrameError) {
         tracing::debug!(
             endpoint = %self.endpoint, %error,
-            "ignoring an invalid message from a publisher of KV events"
+            "ignoring an invalid message from a KV event publisher"
         );
         counter!("hearth_router_invalid_messages_total").increment(1);
     }
