@@ -1,6 +1,6 @@
-//! The `hearth-bench` program: the demo and the benchmarks.
+//! The `hearth-bench` binary: the demo and the benchmarks.
 
-/// The allocator of hearthd, because some benchmarks run parts of hearthd in their own processes.
+/// hearthd's allocator, because some benchmarks run parts of hearthd in-process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::{DescriptorPool, Kind};
 
-/// The folder of the protobuf sources.
+/// The protobuf source directory.
 const ROOT: &str = "../proto/proto";
-/// The folders of the packages.
+/// The package directories.
 const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/nodes/v1"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,4 +1,4 @@
-//! The `hearth` program: the command line for operators.
+//! The `hearth` binary: the operator CLI.
 
 fn main() -> std::process::ExitCode {
     hearth_cli::main()

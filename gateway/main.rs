@@ -1,4 +1,4 @@
-//! The `hearth-gateway` program.
+//! The `hearth-gateway` binary.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use protox::prost_reflect::DescriptorPool;
 
-/// The folders of the packages.
+/// The package directories.
 const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/nodes/v1"];
 
 /// Package whose messages the router also serves as JSON.
@@ -79,13 +79,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Changes the traits of the services in tonic's `source`, so that a plain `async fn` implements each call.
+/// Changes the service traits in tonic's `source`, so that a plain `async fn` implements each call.
 ///
-/// `#[async_trait]` gives every method bounds on lifetimes. The compiler then cannot reuse its proofs that a node's types
-/// are `Send`, and repeats them for each call. That took half of the time to compile the server.
+/// `#[async_trait]` gives every method lifetime bounds. The compiler then cannot reuse its proofs that a node's types are
+/// `Send`, and repeats them for each call. That took half the server's compile time.
 fn without_async_trait(source: &str) -> Result<String, &'static str> {
     const UNKNOWN_FORM: &str = "tonic generates its traits in another form; adapt `without_async_trait`";
-    // The methods of clients are `pub`, so only those of the traits begin like this.
+    // Client methods are `pub`, so only trait methods start like this.
     const TRAIT_METHOD: &str = "\n        async fn ";
 
     let mut changed = String::new();

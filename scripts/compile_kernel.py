@@ -1,6 +1,6 @@
 """Compiles the GPU kernel to PTX, and prints it. `make kernel` writes the result to the file that ships.
 
-The compiler is old on purpose: a driver refuses the PTX of a newer release than its own.
+The compiler is deliberately old, because a driver rejects PTX from a newer release than its own.
 """
 
 import ctypes
@@ -22,7 +22,7 @@ def load_compiler() -> ctypes.CDLL:
 
 
 def read_text(nvrtc: ctypes.CDLL, program: ctypes.c_void_p, name: str) -> str:
-    """Returns the `PTX` or the `ProgramLog` of a compilation."""
+    """Returns a compilation's `PTX` or `ProgramLog`."""
     size = ctypes.c_size_t()
     getattr(nvrtc, f"nvrtcGet{name}Size")(program, ctypes.byref(size))
     text = ctypes.create_string_buffer(size.value)

@@ -1,10 +1,11 @@
-//! Measures the time that the gateway adds to the requests of a long session, including HTTP and the call to the router.
+//! Measures the time that the gateway adds to requests in a long session, including HTTP and the call to the router.
 //!
-//! Usage: `latency GATEWAY FOLDER`, with the program `hearth-gateway`, and the tokenizer and the template of a model.
-//! `hearthd` must be in the same folder as the gateway.
+//! Usage: `latency GATEWAY FOLDER`, with the `hearth-gateway` binary, and a model's tokenizer and template. `hearthd` must be
+//! in the same directory as the gateway.
 //!
-//! The session resembles one of Claude Code: 20 tools, and one call and its result in each turn. Each request is sent through
-//! the gateway and directly to the engine. The added time is the difference until the engine has received the whole request.
+//! The session resembles a Claude Code session: 20 tools, and one call and its result in each turn. Each request is sent
+//! through the gateway and directly to the engine. The added time is the difference until the engine has received the whole
+//! request.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -22,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use zeromq::{PubSocket, Socket};
 
-/// Length of a prompt from which the requests of a session are measured.
+/// Minimum prompt length for a request to be measured.
 const PROMPT_TOKENS: u64 = 100_000;
 const SESSIONS: usize = 10;
 /// Number of measured requests in each session.
@@ -39,7 +40,7 @@ const TOKENIZE_STAGE: usize = 2;
 /// Longest wait for the gateway to start. It only ends a run whose gateway never becomes ready.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The gateway, a node, and an engine that answers at once.
+/// The gateway, a node, and an engine that responds immediately.
 struct Setup {
     client: reqwest::Client,
     gateway: String,
@@ -172,7 +173,7 @@ impl Setup {
         Ok(samples)
     }
 
-    /// Returns the milliseconds until the engine has received a request, and the answer.
+    /// Returns the milliseconds until the engine has received a request, and the response.
     async fn send(&self, url: String, body: &Bytes, session: usize) -> anyhow::Result<(f64, String)> {
         let request = self.client.post(url).header("x-claude-code-session-id", session).body(body.clone());
         let began = Instant::now();
@@ -184,7 +185,7 @@ impl Setup {
         Ok((delay.as_secs_f64() * 1_000.0, answer))
     }
 
-    /// Returns the sum of the times of each stage so far.
+    /// Returns the cumulative time spent in each stage.
     async fn stages_ms(&self) -> anyhow::Result<[f64; STAGES.len()]> {
         let mut sums = [0.0; STAGES.len()];
         for (sum, stage) in sums.iter_mut().zip(STAGES) {
@@ -258,7 +259,7 @@ fn tool(index: usize) -> Value {
     json!({ "name": format!("read_{index}"), "description": lines(20 * index, 20), "input_schema": schema })
 }
 
-/// Returns an answer with a tool call, and its result.
+/// Returns a response with a tool call, and its result.
 fn turn(session: usize, number: usize) -> [Value; 2] {
     let id = format!("call_{session}_{number}");
     let offset = 1_000 * session + RESULT_LINES * number;

@@ -1,7 +1,8 @@
 """The TTFT of a hit on a real, idle vLLM with a small Llama on the CPU. `make bench-first-token`.
 
-One engine for each source serves the same prompts, and they take turns. Before each request, an engine whose source is not its
-own cache empties that. Each argument is a directory with another version of the package `hearth`, which gets an engine too.
+One engine for each source serves the same prompts, and their requests are interleaved. Before each request, an engine clears
+its prefix cache, unless that cache is its source. Each argument is a directory with another version of the package `hearth`,
+which gets an engine too.
 """
 
 import json
@@ -34,7 +35,7 @@ OFFLOADING = {
     },
 }
 SETTLING_SECONDS = 0.3
-"""The pause after each request, in which its saves end."""
+"""The pause after each request, in which its saves complete."""
 
 
 def prompt(tokens: int) -> list[int]:

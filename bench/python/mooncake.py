@@ -12,7 +12,7 @@ from typing import Any
 from hearth_testkit import free_port, until
 
 WORKER = Path(__file__).with_name("mooncake_worker.py")
-"""The program that runs one client or node, and reads commands as lines of JSON."""
+"""The script that runs one client or node, and reads commands as JSON lines."""
 SEGMENT_BYTES = 1 << 30
 """The capacity of the storage node."""
 
@@ -23,7 +23,7 @@ class Transfer:
 
     wall_s: float
     cpu_s: float
-    """CPU time of the client and the storage node together. That of Mooncake's master does not count."""
+    """CPU time of the client and the storage node together. Mooncake's master is excluded."""
     wrong_blocks: int
 
 
@@ -33,7 +33,7 @@ class Worker:
     def __init__(self, python: Path, log: Path) -> None:
         with log.open("ab") as errors:
             self.process = subprocess.Popen(
-                # With the script's path, its folder would be on the import path and this file would hide Mooncake's
+                # With the script's path, its directory would be on the import path and this file would hide Mooncake's
                 # package.
                 [python, "-c", WORKER.read_text()],
                 stdin=subprocess.PIPE,
@@ -108,6 +108,6 @@ class Mooncake:
 
 
 def cpu_seconds(*processes: int) -> float:
-    """Returns the CPU time of all threads of the given processes."""
+    """Returns the CPU time used by all threads in the given processes."""
     # This is the clock that clock_getcpuclockid(3) returns on Linux.
     return sum(time.clock_gettime(~process << 3 | 2) for process in processes)

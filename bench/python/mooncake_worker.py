@@ -1,7 +1,7 @@
-"""A process of Mooncake Store that `mooncake.py` controls: each request and each response is a line of JSON.
+"""A Mooncake Store process that `mooncake.py` controls: each request and each response is one JSON line.
 
-The process is a storage node if it mounts a segment, otherwise a client without storage. It ends when its
-input ends, so it never outlives the benchmark.
+The process is a storage node if it mounts a segment, otherwise a client without storage. It exits when its input is closed,
+so it never outlives the benchmark.
 """
 
 import ctypes
@@ -22,7 +22,7 @@ def payload(key, size):
 
 
 class Worker:
-    """Executes requests. The field `operation` of a request is the name of a method."""
+    """Executes requests. A request's `operation` field names a method."""
 
     def __init__(self):
         from mooncake.store import MooncakeDistributedStore
@@ -157,7 +157,7 @@ def main():
         except Exception as error:  # The benchmark reports the error.
             answer = {"error": f"{type(error).__name__}: {error}"}
         print(json.dumps(answer), file=answers, flush=True)
-    # Skip destructors, which would wait for a master that has ended.
+    # Skip destructors, which would wait for a master that has exited.
     os._exit(0)
 
 

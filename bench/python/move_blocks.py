@@ -1,10 +1,10 @@
-"""Measures lookups, gets and puts from Rust and from Python on each path, beside its limit and Mooncake's store.
+"""Measures lookups, gets and puts from Rust and from Python on each path, compared with its limit and Mooncake's store.
 
     make bench-python
 
 For each block size, `hearth-bench fabric` first measures the Rust client and the limits. Then the Python client and Mooncake
-take turns. Every call moves about 64 MiB, Hearth's nodes are full, and every block is compared. Rates are medians, and the
-CPU time is that of both ends. The variable `MOONCAKE` is the Python of an environment with Mooncake.
+alternate. Every call moves about 64 MiB, Hearth's nodes are full, and every block is compared. Rates are medians, and the CPU
+time covers both ends. The variable `MOONCAKE` is the Python interpreter in an environment with Mooncake.
 """
 
 import argparse
@@ -53,7 +53,7 @@ class HearthStore:
         assert self._client.put_from(self._stored_keys, self._blocks).prefix == count
 
     def look_up(self) -> float:
-        """Returns the seconds of a lookup of the stored blocks."""
+        """Looks up the stored blocks, and returns the duration in seconds."""
         started = time.perf_counter()
         prefix = self._client.lookup(self._stored_keys).prefix
         wall_s = time.perf_counter() - started
@@ -126,7 +126,7 @@ def start_stores(folder: Path) -> Iterator[dict[str, HearthStore | Mooncake]]:
 
 
 def measure_rust(block_bytes: int, folder: Path) -> list[dict[str, Any]]:
-    """Returns the results of the Rust client and of the limit for each path. Fails if a block is wrong."""
+    """Returns the Rust client's results and the limit for each path. Fails if a block is wrong."""
     report = folder / "fabric.json"
     command = [HEARTHD.with_name("hearth-bench"), "fabric", f"--block-bytes={block_bytes}", f"--json={report}"]
     command += [f"--batch-bytes={BATCH_BYTES}", f"--rounds={ROUNDS}"]
@@ -135,7 +135,7 @@ def measure_rust(block_bytes: int, folder: Path) -> list[dict[str, Any]]:
 
 
 def measure_python(block_bytes: int, folder: Path) -> dict[str, dict[str, Any]]:
-    """Returns the results of the Python client for each path, and those of Mooncake."""
+    """Returns the Python client's results for each path, and Mooncake's results."""
     count = BATCH_BYTES // block_bytes
     with start_stores(folder) as stores:
         samples = {name: Samples() for name in stores}

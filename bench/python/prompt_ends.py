@@ -1,8 +1,8 @@
-"""The bytes that the stored ends of prompts add, on a trace of agents with an infinite store. `make bench-ends TRACE=FILE`.
+"""The bytes that end-of-prompt snapshots add, on an agent trace with an infinite store. `make bench-ends TRACE=FILE`.
 
-The positions of the ends are those of the connector. The trace has the format of kv-cache-tester, with one hash for each 64
-tokens. Two ends count as one if they have the same position and the same hash before it. An end reaches a drive by the rule of
-a node whose memory never needs the space (docs/internals/snapshots.md).
+Snapshot positions match the connector's. The trace is in the kv-cache-tester format, with one hash per 64 tokens. Two
+snapshots count as one if they have the same position and the same hash before it. A snapshot reaches a drive by the rule of a
+node whose memory never needs the space (docs/internals/snapshots.md).
 """
 
 import json

@@ -30,7 +30,7 @@ What to try next:
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplayClusterArgs {
-    /// Address of any node (its --listen). The workers use all nodes of the cluster.
+    /// Address of any node (its --listen). The workers use all nodes in the cluster.
     #[arg(long, env = "HEARTH_ADDR", default_value = "127.0.0.1:7400", value_name = "HOST:PORT")]
     addr: String,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub(crate) struct DemoArgs {
     /// Disk space for blocks on each node.
     #[arg(long, default_value = "4GiB", value_name = "SIZE")]
     nvme_capacity: String,
-    /// Folder for the charts and the report.
+    /// Directory for the charts and the report.
     #[arg(long, default_value = "demo", value_name = "DIR")]
     out: PathBuf,
     #[command(flatten)]
@@ -125,7 +125,7 @@ fn print_conclusion(report: &ReplayReport) {
     println!("\n{NEXT_STEPS}");
 }
 
-/// Creates the folder `out`, and fills in the options that the user has not given: a workload that is small enough for a
+/// Creates the directory `out`, and fills in the options that the user has not given: a workload that is small enough for a
 /// demo, and files in `out` for the charts and the report.
 fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayArgs> {
     std::fs::create_dir_all(out).with_context(|| format!("cannot create the folder {}", out.display()))?;
@@ -150,7 +150,7 @@ fn apply_defaults(mut replay: ReplayArgs, out: &Path) -> anyhow::Result<ReplayAr
     Ok(replay)
 }
 
-/// Converts the result of a replay's check into the verdict of the benchmark. A failure is also printed.
+/// Converts a replay's check result into the benchmark verdict. A failure is also printed.
 fn report_check(check: Result<(), CheckError>) -> Verdict {
     match check {
         Ok(()) => Verdict::Passed,

@@ -42,7 +42,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use router::{index, simulation};
 use store::recovery;
 
-/// Measures Hearth, compares it with peers and physical limits, and verifies every answer.
+/// Measures Hearth, compares it with peers and physical limits, and verifies every response.
 #[derive(Debug, Parser)]
 #[command(name = "hearth-bench", version, about)]
 struct Arguments {
@@ -98,7 +98,7 @@ struct ReportArgs {
     /// Writes the report as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Ends within 60 seconds, with fewer measurements.
+    /// Finishes within 60 seconds, with fewer measurements.
     #[arg(long)]
     quick: bool,
     /// Exits with status 5 if a goal is missed.
@@ -106,16 +106,16 @@ struct ReportArgs {
     check: bool,
 }
 
-/// The result of a benchmark that has run to its end.
+/// The result of a benchmark that ran to completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     Passed,
-    /// An answer was wrong or, with `--check`, a goal was missed.
+    /// A response was wrong or, with `--check`, a goal was missed.
     Failed,
 }
 
 impl ReportArgs {
-    /// Ends a benchmark: prints its figures as a table and, with `--json`, writes them and `detail` to that file. Returns
+    /// Finishes a benchmark: prints its results as a table and, with `--json`, writes them and `detail` to that file. Returns
     /// `Failed` if there were wrong answers or, with `--check`, a goal was missed.
     #[allow(clippy::print_stdout)]
     fn conclude(
@@ -162,7 +162,7 @@ fn shorten_absolute_path(word: &str) -> &str {
     }
 }
 
-/// Creates a temporary folder in `parent`. Without a parent, the folder is in the system's temporary directory.
+/// Creates a temporary directory in `parent`, or else in the system's temporary directory.
 fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
     let created = match parent {
         Some(parent) => tempfile::tempdir_in(parent),
@@ -171,7 +171,7 @@ fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
     created.context("cannot create a temporary folder")
 }
 
-/// Runs the benchmark in the arguments of this process, and returns its exit status.
+/// Runs the benchmark that the command line selects, and returns its exit status.
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let filter = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG")
@@ -223,7 +223,7 @@ async fn run(command: Command) -> anyhow::Result<Verdict> {
     }
 }
 
-/// Returns a command for the program `name`, which simulates time and is therefore not part of a release.
+/// Returns a command for the binary `name`, which simulates time and is therefore not part of a release.
 fn simulation_command(name: &str) -> anyhow::Result<std::process::Command> {
     let Ok(program) = hearth_harness::program_path(name) else {
         anyhow::bail!("this benchmark needs the program {name}; run `make build` in a clone");
@@ -241,7 +241,7 @@ fn exec_scale(options: &[OsString]) -> anyhow::Result<Verdict> {
     Err(error).context("cannot start hearth-bench-scale")
 }
 
-/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which from now on no longer end the process. The returned future
+/// Installs handlers for SIGINT, SIGTERM and SIGHUP, which from now on no longer terminate the process. The returned future
 /// completes with the name of the first signal that arrives.
 fn stop_signal() -> anyhow::Result<impl Future<Output = &'static str>> {
     let mut interrupt = signal(SignalKind::interrupt())?;

@@ -1,6 +1,6 @@
-//! The `hearth-bench-pool` program: `hearth-bench` with the feature `sim`, which a release does not have.
+//! The `hearth-bench-pool` binary: `hearth-bench` with the feature `sim`, which a release does not have.
 
-/// The allocator of hearthd, because some benchmarks run parts of hearthd in their own processes.
+/// hearthd's allocator, because some benchmarks run parts of hearthd in-process.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

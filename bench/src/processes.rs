@@ -1,7 +1,7 @@
-//! `processes`: start, idle cost and recovery of a cluster of a hundred hearthd processes on one machine.
+//! `processes`: startup, idle cost and recovery for a cluster of a hundred hearthd processes on one machine.
 //!
-//! The large cluster is compared with one of ten nodes that has the same flags. The first five nodes of both are the
-//! directory nodes. The costs of a storage node are means over the storage nodes, measured without clients.
+//! The large cluster is compared with a ten-node cluster that has the same flags. The first five nodes in each are the
+//! directory nodes. Storage node costs are means over the storage nodes, measured without clients.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use tonic::transport::Endpoint;
 use crate::measure::{process_cpu_s, process_resident_bytes};
 use crate::{ReportArgs, Verdict};
 
-/// Timeout of each step of the benchmark. It is long, because all nodes share the cores of this machine.
+/// Timeout for each benchmark step. It is long, because all nodes share this machine's cores.
 const TIMEOUT: Duration = Duration::from_secs(300);
 const DIRECTORY_NODES: usize = DIRECTORY_NODES_DEFAULT as usize;
 /// Size of the cluster with which the large one is compared.
@@ -32,7 +32,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const BLOCK_BYTES: usize = 16 << 10;
 /// Keys of a prompt with 128,000 tokens.
 const PROMPT_BLOCKS: usize = 500;
-/// Timeout of a client's connection and of its lookup. It is long, because all clients share the cores of this machine.
+/// Timeout for a client's connection and lookup. It is long, because all clients share this machine's cores.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest pause of a client between two attempts, as in the client library.
 const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -116,7 +116,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, outage.lost_blocks as u64, None)
 }
 
-/// Returns a figure that compares one cost of an idle storage node in the large cluster with that in the small cluster.
+/// Compares one cost of an idle storage node between the large and the small cluster.
 fn idle_cost_figure(name: &str, unit: &str, large_cost: f64, small_cost: f64) -> Figure {
     Figure::new(format!("{name} of an idle storage node"), unit, large_cost)
         .with_peer(format!("{SMALL_NODES} nodes"), small_cost)
@@ -154,8 +154,8 @@ async fn measure_outage(cluster: &mut TestCluster) -> anyhow::Result<OutageResul
     Ok(OutageResult { detected_s, recovered_s, lost_blocks })
 }
 
-/// Starts a cluster of `nodes` processes, and waits until all of them are up. The directory nodes form the cluster first,
-/// and then all storage nodes start at once.
+/// Starts a cluster of `nodes` processes, and waits until all of them are up. The directory nodes form the cluster first, and
+/// then all storage nodes start concurrently.
 async fn start(nodes: usize, args: &ProcessesArgs) -> anyhow::Result<TestCluster> {
     let mut node = NodeOptions { election_timeout_ms: args.election_timeout_ms, ..NodeOptions::minimal(&[]) };
     let options =
@@ -196,8 +196,8 @@ async fn count_nodes_up(client: &Client) -> usize {
     answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()
 }
 
-/// Connects `count` clients to the control leader at once, and keeps them connected until each has had a lookup
-/// answered.
+/// Connects `count` clients to the control leader concurrently, and keeps them connected until each has received a lookup
+/// response.
 ///
 /// Returns the time for that, and whether the load has disturbed the cluster: the numbers of elections and of nodes
 /// that were declared down.

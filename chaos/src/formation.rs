@@ -11,8 +11,8 @@ use rand_chacha::ChaCha8Rng;
 /// The first nodes, of which each seed list has at least two.
 const COMMON_SEEDS: usize = 3;
 
-/// Starts four to twelve empty nodes at once, verifies that they form one cluster, and returns their number. With an even
-/// `seed`, all nodes have the same list in `--join`; with an odd one, the lists differ.
+/// Starts four to twelve empty nodes concurrently, verifies that they form one cluster, and returns their number. With an
+/// even `seed`, all nodes have the same list in `--join`; with an odd one, the lists differ.
 ///
 /// # Errors
 /// A node does not become ready, or the nodes are in several clusters.

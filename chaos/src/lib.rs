@@ -10,8 +10,8 @@
 //! commands/            the subcommands of hearth-chaos
 //! ```
 //!
-//! Types to know first: [`driver::Fault`], [`driver::Check`] and [`driver::RunOptions`].
-//! docs/internals/testing.md shows how to repeat a failed seed.
+//! Types to know first: [`driver::Fault`], [`driver::Check`] and [`driver::RunOptions`]. docs/internals/testing.md shows how
+//! to reproduce a failed seed.
 
 pub mod driver;
 pub mod formation;

@@ -23,7 +23,7 @@ struct Arguments {
 enum Command {
     Store(store::StoreArguments),
     Cluster(cluster::ClusterArguments),
-    /// Starts four to twelve empty nodes at once with varied seed lists, and checks that they form one cluster.
+    /// Starts four to twelve empty nodes concurrently with varied seed lists, and checks that they form one cluster.
     Formation {
         /// First seed. Each run uses the next one.
         #[arg(long, default_value_t = 1)]

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 const HISTORY_CPU_SECONDS_MAX: u64 = 180;
 /// Real time after which a deadlocked history, which uses no CPU time, is killed.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10 * HISTORY_CPU_SECONDS_MAX);
-/// Pause between two checks whether a history has ended. The core of an ended history is idle for up to this time.
+/// Poll interval for whether a history has finished. A finished history's core is idle for up to this time.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of one seed.
@@ -27,11 +27,11 @@ pub struct SeedResult {
     pub violation: Option<String>,
 }
 
-/// Runs the history of one seed in a process of `program`, the path of `hearth-chaos-cluster`, and returns its report.
-/// Kills a process that does not end in time.
+/// Runs one seed's history in a process of `program`, the path of `hearth-chaos-cluster`, and returns its report. Kills a
+/// process that does not exit in time.
 ///
 /// # Errors
-/// The program cannot be started. A history without a report is a violation, not an error.
+/// The binary cannot be started. A history without a report is a violation, not an error.
 pub fn run_seed(program: &Path, seed: u64, extra_arguments: &[&str]) -> anyhow::Result<SeedResult> {
     let mut command = Command::new(program);
     command.arg("--seed").arg(seed.to_string()).args(extra_arguments);
@@ -72,11 +72,11 @@ fn ends_in_time(child: &mut Child) -> std::io::Result<bool> {
     Ok(true)
 }
 
-/// Runs seeds from `first_seed` on, one process on each core, until one finds a violation. Returns the histories in the
-/// order of their seeds.
+/// Runs seeds from `first_seed` on, one process on each core, until one finds a violation. Returns the histories in seed
+/// order.
 ///
 /// # Errors
-/// The program cannot be started.
+/// The binary cannot be started.
 pub fn run_seeds(
     program: &Path,
     first_seed: u64,
@@ -100,7 +100,7 @@ pub fn run_seeds(
     Ok(histories)
 }
 
-/// Returns the sum of a figure over all histories. `name` is a JSON pointer.
+/// Returns a metric summed over all histories. `name` is a JSON pointer.
 pub fn sum_figure(histories: &[SeedResult], name: &str) -> u64 {
     histories.iter().filter_map(|history| history.report.pointer(name)?.as_u64()).sum()
 }

@@ -25,7 +25,7 @@ pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryErr
         let client = Client::new(config.clone())?;
         let listed = client.admin().nodes().await;
         let is_starting = match &listed {
-            // The first node of a cluster answers before it has registered.
+            // A cluster's first node responds before it has registered.
             Ok(listed) => listed.nodes.iter().all(|node| node.incarnation == 0),
             // A node that was starting a moment ago may close a connection when its real listener takes over.
             Err(DiscoveryError::Unreachable(_)) if has_reported_wait => true,
@@ -45,7 +45,7 @@ pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryErr
     }
 }
 
-/// Whether a seed does not listen yet, or answers that it does not serve yet.
+/// Whether a seed is not listening yet, or reports that it is not serving yet.
 fn may_be_starting(error: &DiscoveryError) -> bool {
     let DiscoveryError::Unreachable(failures) = error else { return false };
     failures.iter().any(|failure| {

@@ -1,4 +1,4 @@
-//! Exit statuses of the program.
+//! CLI exit statuses.
 
 use std::process::ExitCode;
 
@@ -12,7 +12,7 @@ use hearth_server::formats::FormatError;
 pub(crate) enum ExitStatus {
     /// The command succeeded.
     Done = 0,
-    /// Another failure, such as a node that did not answer.
+    /// Any other failure, such as an unresponsive node.
     Failed = 1,
     /// The request is invalid.
     BadRequest = 2,

@@ -1,10 +1,10 @@
-//! The `hearth` program: command line for operators and scripts.
+//! The `hearth` CLI, for operators and scripts.
 //!
 //! | Where | What |
 //! |---|---|
 //! | `args/` | command line arguments and help texts |
 //! | `commands/` | one module per group of commands |
-//! | `connect.rs` | the wait for a node that is starting |
+//! | `connect.rs` | waiting for a node that is starting |
 //! | `output.rs`, `exit.rs` | tables, JSON and exit statuses |
 
 mod args;
@@ -29,7 +29,7 @@ use tracing_subscriber::EnvFilter;
 use crate::args::{Arguments, Command, ConnectionArgs, FabricCommand, OutputFormat};
 use crate::exit::{BadRequest, ExitStatus};
 
-/// Runs the command in the arguments of this process, and returns its exit status.
+/// Runs the command given in the process arguments, and returns its exit status.
 pub fn main() -> ExitCode {
     trim_variables();
     let arguments = Arguments::try_parse()
@@ -122,7 +122,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
 
     let status = run_with_client(&client, output, command, tls_dir).await?;
     if status == ExitStatus::Missed {
-        // The result of a block names only the kind of its failure, such as `unreachable`.
+        // A block's result names only the failure kind, such as `unreachable`.
         for failure in client.diagnostics().failures() {
             output::print_notice(format_args!("hearth: cannot use {failure}"));
         }

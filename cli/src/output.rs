@@ -1,7 +1,7 @@
-//! Output as tables for people and as JSON for programs.
+//! Output as tables for people and as JSON for scripts.
 //!
-//! Tenants choose some texts, such as the names of engines. All functions except [`print_verbatim`] escape control
-//! characters, so that such a text can neither forge a line nor control an operator's terminal.
+//! Tenants choose some strings, such as engine names. All functions except [`print_verbatim`] escape control characters, so
+//! that such a string can neither forge a line nor control an operator's terminal.
 
 use std::fmt::Display;
 use std::io::{ErrorKind, Write};
@@ -49,7 +49,7 @@ pub(crate) fn print_notice(text: impl Display) {
 }
 
 /// Prints lines that are escaped already, or that have only the user's own text. If the reader has closed the pipe, as `head`
-/// does, the program ends with success.
+/// does, the process exits successfully.
 pub(crate) fn print_verbatim(text: impl Display) {
     match writeln!(std::io::stdout(), "{text}") {
         Ok(()) => {}

@@ -23,7 +23,7 @@ impl Chain {
         Self::from_keys(hashes.iter().map(|hash| BlockKey::derive(layout, hash)).collect())
     }
 
-    /// Makes a chain of keys that are already derived.
+    /// Creates a chain from keys that are already derived.
     ///
     /// # Errors
     /// As [`Chain::new`].
@@ -44,15 +44,15 @@ impl Chain {
         }
     }
 
-    /// Marks the chain as a part of a longer chain, in which the first block of this part is at `depth`. Puts send the
-    /// depth to the nodes, which evict deeper blocks first.
+    /// Marks the chain as the part of a longer chain that starts at `depth`. Puts send the depth to the nodes, which evict
+    /// deeper blocks first.
     #[must_use]
     pub fn starting_at(self, depth: u32) -> Self {
         Self { first_depth: depth, ..self }
     }
 
-    /// Marks the blocks of the chain as end-of-prompt snapshots. Puts send the kind to the nodes, which decide by it when
-    /// they write the blocks to their drives.
+    /// Marks the chain's blocks as end-of-prompt snapshots. Puts send the kind to the nodes, which use it to decide when to
+    /// write the blocks to their drives.
     #[must_use]
     pub fn of_kind(self, kind: BlockKind) -> Self {
         Self { kind, ..self }
@@ -67,8 +67,8 @@ impl Chain {
         &self.keys
     }
 
-    /// Returns the keys in the form that gRPC requests need. The keys are slices of one buffer, so that neither this call
-    /// nor a clone of the request allocates memory for each key.
+    /// Returns the keys in the form that gRPC requests need. The keys are slices of one buffer, so that neither this call nor
+    /// a request clone allocates memory for each key.
     pub(crate) fn wire_keys(&self) -> Vec<Bytes> {
         const KEY_BYTES: usize = size_of::<BlockKey>();
         let keys: Vec<[u8; KEY_BYTES]> = self.keys.iter().map(|key| key.0).collect();

@@ -1,4 +1,4 @@
-//! The public client of a cluster. Each method delegates to the type that owns its subject.
+//! The public cluster client. Each method delegates to the type that owns its subject.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,13 +22,12 @@ use crate::rpc::{
     Pins,
 };
 
-/// A client of one cluster.
+/// A client for one cluster.
 ///
 /// Clones are cheap and share their connections. Methods need a tokio runtime.
 ///
-/// Reads and writes of blocks never fail because of the store: an unavailable store is a miss. Calls that
-/// change the state of the cluster return a [`CallError`], which states whether the change was applied. All of
-/// them are idempotent.
+/// Block reads and writes never fail because of the store: an unavailable store is a miss. Calls that change cluster state
+/// return a [`CallError`], which states whether the change was applied. All of them are idempotent.
 #[derive(Clone)]
 pub struct Client {
     parts: Arc<ClientParts>,
@@ -73,7 +72,7 @@ impl Client {
         Ok(Self { parts: Arc::new(ClientParts::new(config, seeds)) })
     }
 
-    /// Creates a client and fetches the list of nodes.
+    /// Creates a client and fetches the node list.
     ///
     /// # Errors
     /// As [`Client::new`] and [`Admin::nodes`].
@@ -83,13 +82,13 @@ impl Client {
         Ok(client)
     }
 
-    /// The configuration of the client.
+    /// The client's configuration.
     pub fn config(&self) -> &ClientConfig {
         &self.parts.config
     }
 
-    /// Connects to the client's own node unless it is connected, so that the next get does not wait for the handshakes. The
-    /// workers of engines call this at intervals, because their loads have short deadlines, and nodes restart.
+    /// Connects to the local node unless already connected, so that the next get does not wait for the handshakes. Engine
+    /// workers call this periodically, because their loads have short deadlines, and nodes restart.
     #[doc(hidden)]
     pub async fn connect_local_node(&self) {
         self.parts.store_probe.connect_local_node().await;
@@ -97,8 +96,8 @@ impl Client {
 
     // Reading blocks.
 
-    /// Finds the replicas of each block of a chain within `timeout` (default: the client's deadline). If no
-    /// node answers in time, every block is a miss and [`LookupResult::error`] has the reason.
+    /// Finds the replicas of each block in a chain within `timeout` (default: the client's deadline). If no node responds in
+    /// time, every block is a miss and [`LookupResult::error`] has the reason.
     ///
     /// The lookup counts as a use of the stored blocks, which delays their eviction. A caller that only wants to know
     /// where blocks are calls [`Self::locate`].
@@ -111,9 +110,9 @@ impl Client {
         self.parts.locator.locate(chain, self.parts.config.deadline_after(timeout)).await
     }
 
-    /// Looks up several runs of keys in one call, as engines do. The result has the keys of all runs in their order.
+    /// Looks up several key runs in one call, as engines do. The result has all runs' keys in order.
     ///
-    /// The client's own node answers for its blocks without the directory, so their other replicas are not listed.
+    /// The local node resolves its blocks without the directory, so their other replicas are not listed.
     ///
     /// # Errors
     /// [`RequestError::EmptyChain`], and [`RequestError::LookupTooLong`].
@@ -125,8 +124,8 @@ impl Client {
         self.parts.locator.lookup_runs(runs, self.parts.config.deadline_after(timeout)).await
     }
 
-    /// Looks up all blocks of a load that consists of many gets, which counts as their use. The gets then depend only on
-    /// the nodes with the blocks, and ask the directory again only for blocks that have moved.
+    /// Looks up all blocks in a load that consists of many gets, which counts as their use. The gets then depend only on the
+    /// nodes with the blocks, and query the directory again only for blocks that have moved.
     pub async fn locate_load(
         &self,
         keys: &[hearth_proto::BlockKey],
@@ -135,11 +134,11 @@ impl Client {
         BlockLocations::find(&self.parts.locator, keys, self.parts.config.deadline_after(timeout)).await
     }
 
-    /// Has the node on this host copy the remote blocks of `lookup` to its memory, and adds these copies to `lookup`.
+    /// Makes the node on this host copy the remote blocks of `lookup` to its memory, and adds these copies to `lookup`.
     ///
-    /// Call this before a get of blocks of `block_bytes` each that other ranks on this host read too. Each block then crosses
-    /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, or is stalled
-    /// or silent for `stall_timeout`. `options` are those of the get.
+    /// Call this before reading blocks of `block_bytes` each that other ranks on this host read too. Each block then crosses
+    /// the host's link once. Blocks remain where they are if each GPU has a NIC, or if that node is full, or is stalled or
+    /// silent for `stall_timeout`. `options` are the get's options.
     pub async fn fetch_to_local_node(
         &self,
         lookup: &mut LookupResult,
@@ -150,13 +149,13 @@ impl Client {
         self.parts.fetcher.fetch(lookup, block_bytes, stall_timeout, options).await;
     }
 
-    /// Reads blocks of a chain that was looked up.
+    /// Reads blocks from a chain that was looked up.
     ///
-    /// `blocks` has the position of each block in the chain, and the buffer for it. `done` is called once per
-    /// block as it completes, in any order, within the timeout of the options.
+    /// `blocks` has each block's chain position and buffer. `done` is called once per block as it completes, in any order,
+    /// within the options' timeout.
     ///
     /// # Errors
-    /// [`RequestError::OutsideChain`]: fix the request. A failure of the store is a miss.
+    /// [`RequestError::OutsideChain`]: fix the request. A store failure is a miss.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the transfers. Their buffers are dropped when the connection no longer
@@ -171,29 +170,29 @@ impl Client {
         self.parts.reader.get(lookup, blocks, options, done).await
     }
 
-    /// Looks a chain up and reads its stored prefix, in chain order.
+    /// Looks up a chain and reads its stored prefix, in chain order.
     ///
-    /// The list ends before the first block that is not stored. Blocks have at most `block_bytes` bytes. The
-    /// lookup and the get together take at most the timeout of the options. An engine that has its own
-    /// buffers calls [`Client::lookup`] and [`Client::get`] instead.
+    /// The list ends before the first block that is not stored. Blocks have at most `block_bytes` bytes. The lookup and the
+    /// get together take at most the options' timeout. An engine that has its own buffers calls [`Client::lookup`] and
+    /// [`Client::get`] instead.
     pub async fn get_chain(&self, chain: &Chain, block_bytes: usize, options: GetOptions) -> Vec<GetResult> {
         self.parts.reader.get_chain(chain, block_bytes, options).await
     }
 
     // Storing blocks.
 
-    /// Stores blocks of a chain. The results are in the order of `blocks`.
+    /// Stores blocks from a chain. The results are in `blocks` order.
     ///
     /// A block that a node already stores keeps its bytes and its node, and the result has `existed`. The put applies
     /// [`AckLevel::Durable`](hearth_proto::AckLevel::Durable) and a retention other than the default to that stored
     /// version. A put of a stored key with another length fails.
     ///
-    /// A put takes one round trip if [`Self::lookup`] of this client has missed all its blocks in the last 30 seconds, and
-    /// they fit on the caller's own node. Any other put looks its blocks up first, and does not send the stored ones.
+    /// A put takes one round trip if [`Self::lookup`] on this client has missed all its blocks in the last 30 seconds, and
+    /// they fit on the local node. Any other put looks its blocks up first, and does not send the stored ones.
     ///
     /// # Errors
-    /// [`RequestError`] for an empty or oversized block or a position outside the chain; nothing was sent
-    /// then. A failure of the store is a [`PutResult::NotStored`].
+    /// [`RequestError`] for an empty or oversized block or a position outside the chain; nothing was sent then. A store
+    /// failure is a [`PutResult::NotStored`].
     pub async fn put(
         &self,
         chain: &Chain,
@@ -203,8 +202,8 @@ impl Client {
         self.parts.writer.put(chain, blocks, options).await
     }
 
-    /// Stores blocks of a chain and calls `done` once per block, with its position in `blocks`: as soon as a
-    /// block is stored, and at the end for the others.
+    /// Stores blocks from a chain and calls `done` once per block, with its position in `blocks`: as soon as a block is
+    /// stored, and at the end for the others.
     ///
     /// The put stays on a node while acknowledgements arrive. Blocks that the node rejects, or does not
     /// acknowledge within its share of the time, go to the next node.
@@ -224,11 +223,11 @@ impl Client {
         self.parts.writer.put_each(chain, blocks, options, done).await
     }
 
-    /// Marks the blocks of a chain from `first_block` on as no longer needed, within `timeout` (default: the configured
-    /// timeout). Nodes evict them before all others of the same priority.
+    /// Marks a chain's blocks from `first_block` on as no longer needed, within `timeout` (default: the configured timeout).
+    /// Nodes evict them before all others with the same priority.
     ///
-    /// Use it when a session has ended, or for blocks that no later prompt contains, such as reasoning tokens. Blocks
-    /// before `first_block`, which other sessions share, keep their rank. Any later use of a block cancels its demotion.
+    /// Use it when a session has ended, or for blocks that no later prompt contains, such as reasoning tokens. Blocks before
+    /// `first_block`, which other sessions share, keep their eviction rank. Any later use of a block cancels its demotion.
     ///
     /// Returns one result for each block from `first_block` on.
     ///
@@ -247,15 +246,15 @@ impl Client {
         self.parts.changer.demote(&unneeded, timeout).await
     }
 
-    /// Brings the blocks of a chain to a tier of a node before they are requested, within `timeout` (default: the
-    /// configured timeout). Nodes do this behind all other work. The results are in chain order.
+    /// Brings a chain's blocks to a tier on a node before they are requested, within `timeout` (default: the configured
+    /// timeout). Nodes do this at the lowest priority. The results are in chain order.
     ///
     /// Use it while a tool runs, so that the next prompt finds its blocks in memory.
     ///
     /// # Errors
     /// [`RequestError::PrefetchTier`] and [`RequestError::UnknownNode`].
     ///
-    /// *Cancel safety*: dropping the future stops the nodes. Blocks that were moved stay where they are.
+    /// *Cancel safety*: dropping the future cancels the prefetch on the nodes. Blocks that were moved stay where they are.
     pub async fn prefetch(
         &self,
         chain: &Chain,
@@ -265,8 +264,8 @@ impl Client {
         self.parts.prefetcher.prefetch(chain, target, timeout).await
     }
 
-    /// Removes the blocks of a chain from all nodes, for all users of the namespace, within `timeout`
-    /// (default: the client's deadline). The results are in chain order.
+    /// Removes a chain's blocks from all nodes, for all users of the namespace, within `timeout` (default: the client's
+    /// deadline). The results are in chain order.
     ///
     /// A node that is down or silent does not delay the others. Its replica returns when the node does; so
     /// may a replica that was being copied between nodes.
@@ -279,8 +278,8 @@ impl Client {
 
     // Retention.
 
-    /// Pins the blocks of a chain: no node evicts them for `ttl`, within the pin quota of the namespace.
-    /// Pinning again with the same id renews the pin and replaces its blocks.
+    /// Pins a chain's blocks: no node evicts them for `ttl`, within the namespace's pin quota. Pinning again with the same id
+    /// renews the pin and replaces its blocks.
     ///
     /// At least one block must be stored. If the cluster knows none, the call waits up to five seconds for one to appear.
     ///
@@ -299,7 +298,7 @@ impl Client {
     /// Renews a pin without changing its blocks.
     ///
     /// # Errors
-    /// [`CallError`]; `Refused` with `UnknownPin` if the pin has ended: pin the blocks again.
+    /// [`CallError`]; `Refused` with `UnknownPin` if the pin no longer exists: pin the blocks again.
     pub async fn renew_pin(
         &self,
         pin_id: [u8; 16],
@@ -309,7 +308,7 @@ impl Client {
         self.parts.pins.renew_pin(pin_id, ttl, timeout).await
     }
 
-    /// Removes a pin. Returns false if it does not exist or has ended.
+    /// Removes a pin. Returns false if it does not exist or has expired.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -317,15 +316,15 @@ impl Client {
         self.parts.pins.unpin(pin_id, timeout).await
     }
 
-    /// Changes the retention of the blocks of a chain on all nodes that store them. A node that is down may miss the change.
+    /// Changes the retention of a chain's blocks on all nodes that store them. A node that is down may miss the change.
     ///
-    /// For a block that is not stored, the caller's own node keeps the retention for up to an hour, and applies it when the
-    /// block appears on any node.
+    /// For a block that is not stored, the local node keeps the retention for up to an hour, and applies it when the block
+    /// appears on any node.
     ///
     /// # Errors
-    /// [`RequestError::RetentionTooLong`] beyond 366 days. [`CallError::Refused`] with the reason `Limit` if the own node
-    /// cannot keep more retentions: repeat the call when the blocks are stored. [`CallError::Unavailable`] or
-    /// [`CallError::Unknown`] if some block has reached no node. The call is idempotent.
+    /// [`RequestError::RetentionTooLong`] beyond 366 days. [`CallError::Refused`] with the reason `Limit` if the local node
+    /// cannot keep more retentions: retry when the blocks are stored. [`CallError::Unavailable`] or [`CallError::Unknown`] if
+    /// some block has reached no node. The call is idempotent.
     pub async fn set_retention(
         &self,
         chain: &Chain,
@@ -342,12 +341,12 @@ impl Client {
         &self.parts.admin
     }
 
-    /// Returns the self-tests and measurements of this client.
+    /// Returns this client's self-tests and measurements.
     pub fn diagnostics(&self) -> &Diagnostics {
         &self.parts.diagnostics
     }
 
-    /// Returns the calls with which workers agree on which of them computes a missing block.
+    /// Returns the claim API, with which workers agree on which one computes a missing block.
     pub fn claims(&self) -> &Claims {
         &self.parts.claims
     }
@@ -357,7 +356,7 @@ impl Client {
         &self.parts.engines
     }
 
-    /// Returns the client of the cluster's KV-aware request router.
+    /// Returns the client for the cluster's KV-aware request router.
     pub fn routing(&self) -> Routing {
         self.parts.routing.clone()
     }

@@ -22,16 +22,16 @@ const PUT_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Configuration of a [`Client`](crate::Client).
 #[derive(Debug, Clone)]
 pub struct ClientConfig {
-    /// `HOST:PORT` of the gRPC services of one or more nodes, in any order. The client finds the node of its host. If the
-    /// host has none, or the first address is a loopback address, new blocks go to the node at that address.
+    /// gRPC addresses (`HOST:PORT`) of one or more nodes, in any order. The client finds the node on its host. If the host
+    /// has none, or the first address is a loopback address, new blocks go to the node at that address.
     pub seeds: Vec<String>,
-    /// The cluster that every node must belong to. With `None`, the client uses the cluster of its seeds, and changes to
-    /// a new cluster of the same name once no node of the old cluster answers.
+    /// The cluster that every node must belong to. With `None`, the client uses its seeds' cluster, and switches to a new
+    /// cluster with the same name once no node in the old cluster responds.
     pub cluster: Option<ClusterId>,
     /// Deadline of a call without a timeout.
     pub deadline: Duration,
-    /// Folder with the Unix sockets of nodes on this host, whose blocks are read from shared memory. `None`
-    /// reaches all nodes over the network.
+    /// Directory with the Unix sockets of nodes on this host, whose blocks are read from shared memory. `None` reaches all
+    /// nodes over the network.
     pub socket_dir: Option<PathBuf>,
     /// RDMA devices of this host, for nodes that have RDMA too.
     pub rdma: RdmaDevices,
@@ -40,7 +40,7 @@ pub struct ClientConfig {
     /// How long an extra connection may be idle before it is closed. Tests shorten it.
     #[doc(hidden)]
     pub idle_timeout: Duration,
-    /// How long a call waits for a connection to the block service of a node. A new client waits a quarter of it for slower
+    /// How long a call waits for a connection to a node's block service. A new client waits a quarter of this time for slower
     /// seeds. Tests lengthen it for busy machines.
     #[doc(hidden)]
     pub connect_timeout: Duration,

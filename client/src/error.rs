@@ -1,4 +1,4 @@
-//! Errors of requests and of discovery. A failure of the store is a miss and no error.
+//! Request and discovery errors. A store failure is a miss, not an error.
 
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, LOOKUP_BLOCKS_MAX, RETENTION_MS_MAX};
 use hearth_proto::{Classified, ClusterId, ClusterLabel, ErrorKind, IdError, NodeId, Tier};
@@ -76,7 +76,7 @@ impl Classified for RequestError {
     }
 }
 
-/// No node of the cluster could be found.
+/// No cluster node could be found.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
     /// The configuration has no address.
@@ -88,7 +88,7 @@ pub enum DiscoveryError {
         /// The text given.
         seed: String,
     },
-    /// No node answered in time.
+    /// No node responded in time.
     #[error("cannot reach {0}")]
     Unreachable(NodeFailures),
     /// The node refuses this client's certificate, or the client refuses the node's certificate.
@@ -136,10 +136,10 @@ impl Classified for DiscoveryError {
     }
 }
 
-/// A lookup got no answer, or none with the required freshness.
+/// A lookup got no response, or none with the required freshness.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LookupError {
-    /// The node cannot reach the required freshness in time. Retry, or accept an answer of any age.
+    /// The node cannot reach the required freshness in time. Retry, or accept a response of any age.
     #[error("{address} cannot respond with the required freshness: {problem}")]
     NotFresh {
         /// The node that was asked last.
@@ -155,7 +155,7 @@ pub enum LookupError {
         /// The message of the node.
         detail: String,
     },
-    /// No node answered in time.
+    /// No node responded in time.
     #[error("no node of the cluster responded to the lookup: {0}")]
     Unanswered(NodeFailures),
 }

@@ -1,4 +1,4 @@
-//! The Rust client of Hearth: looks up, reads, writes and removes blocks of a cluster's KV cache.
+//! The Rust client for Hearth: looks up, reads, writes and removes blocks in a cluster's KV cache.
 //!
 //! ```no_run
 //! use hearth_client::{BlockKey, Chain, Client, ClientConfig, GetOptions, PutBlock, PutOptions};
@@ -12,13 +12,12 @@
 //! # }
 //! ```
 //!
-//! The types to know first are [`Client`], with the operations on blocks, [`Chain`], the block keys of a prompt, and
-//! [`GetResult`], a hit with its buffer or the reason of a miss. Operators use [`Client::admin`].
+//! The types to know first are [`Client`], with the operations on blocks, [`Chain`], a prompt's block keys, and
+//! [`GetResult`], a hit with its buffer or a miss reason. Operators use [`Client::admin`].
 //!
-//! A call returns by its deadline, and a slow, full or unavailable store looks like a miss (INV-HARMLESS).
-//! Lookups, gets and puts only return errors for invalid requests. Calls that change the state of the cluster
-//! return a [`CallError`], which states whether the change was applied. A caller that gets a [`RouteError`]
-//! from the request router ([`Routing`]) chooses a worker itself.
+//! A call returns by its deadline, and a slow, full or unavailable store looks like a miss (INV-HARMLESS). Lookups, gets and
+//! puts only return errors for invalid requests. Calls that change cluster state return a [`CallError`], which states whether
+//! the change was applied. A caller that gets a [`RouteError`] from the request router ([`Routing`]) chooses a worker itself.
 //!
 //! *Cancel safety*: any future may be dropped. Requests that were sent may still take effect, and all of them
 //! are idempotent.
@@ -28,10 +27,10 @@
 //! | `client.rs` | the operations on blocks, and the parts of a client |
 //! | `blocks/` | lookup, get, put, remove, retention, and diagnostics |
 //! | `nodes/` | known nodes and the connections to them |
-//! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store, and causes of failures |
+//! | `health/`, `store_breaker.rs` | per-node and store-wide circuit breakers, and failure causes |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |
-//! | `routing/` | client of the KV-aware request router |
-//! | `trace.rs` | the id of a request in logs and traces |
+//! | `routing/` | client for the KV-aware request router |
+//! | `trace.rs` | request ids in logs and traces |
 
 mod blocks;
 mod chain;

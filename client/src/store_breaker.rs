@@ -23,13 +23,13 @@ const _: () = {
 
 /// A client with a circuit breaker for the whole store.
 ///
-/// The breaker of a single node uses one regular call per pause as a probe, and that call waits for its whole
-/// timeout. This breaker spares callers that wait: after a call without any response it sends its own probes,
-/// and until one succeeds it admits no call, so that every block is a miss at once.
+/// A per-node breaker uses one regular call per pause as a probe, and that call waits for its whole timeout. This breaker
+/// spares callers that wait: after a call without any response it sends its own probes, and until one succeeds it admits no
+/// call, so that every block is an immediate miss.
 ///
-/// A response to a small request does not prove that blocks arrive. After gets have timed out, a probe
-/// therefore also reads one of the late blocks, with the timeout of its get. After an outage the admitted
-/// share of calls grows in steps, so that a store that has just started is not overloaded.
+/// A response to a small request does not prove that blocks arrive. After gets have timed out, a probe therefore also reads
+/// one of the late blocks, with its get's timeout. After an outage the admitted share of calls grows in steps, so that a
+/// store that has just started is not overloaded.
 ///
 /// Clones share their state.
 #[derive(Clone)]

@@ -1,6 +1,6 @@
-//! The trace of calls. Its id names a request in the logs of this client and of the nodes.
+//! Call tracing. The trace id identifies a request in the client and node logs.
 //!
-//! The client records no spans. It passes on the trace of its caller, or makes an id.
+//! The client records no spans. It propagates its caller's trace, or generates an id.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::SystemTime;
@@ -12,14 +12,13 @@ tokio::task_local! {
     static TRACE: Option<TraceParent>;
 }
 
-/// Makes all calls of the client within the future `calls` part of `trace`. If `trace` is `None`, the calls send no
-/// trace.
+/// Makes all client calls within the future `calls` part of `trace`. If `trace` is `None`, the calls send no trace.
 ///
-/// Outside of `with_trace`, each lookup, get, put, placement and change has a new trace id, except that a get has the id
-/// of its lookup.
+/// Outside `with_trace`, each lookup, get, put, placement and change has a new trace id, except that a get shares its
+/// lookup's id.
 ///
-/// Use one trace for the calls of one request. Nodes count all its blocks as used at its start, and so evict the end of
-/// the prompt first.
+/// Use one trace for all calls for one request. Nodes count all its blocks as used at its start, and so evict the end of the
+/// prompt first.
 ///
 /// ```no_run
 /// # async fn example(client: hearth_client::Client, chain: hearth_client::Chain) {
@@ -54,13 +53,13 @@ pub fn new_trace() -> TraceParent {
     TraceParent::without_span(trace_id)
 }
 
-/// Returns the trace that the surrounding [`with_trace`] has set, even if it has set `None`. Outside of `with_trace`,
-/// returns the result of `fallback`.
+/// Returns the trace that the surrounding [`with_trace`] has set, even if it has set `None`. Outside `with_trace`, returns
+/// the result of `fallback`.
 pub(crate) fn current_or(fallback: impl FnOnce() -> Option<TraceParent>) -> Option<TraceParent> {
     TRACE.try_with(|trace| *trace).unwrap_or_else(|_| fallback())
 }
 
-/// Returns the trace of the surrounding [`with_trace`], or a new trace outside of one.
+/// Returns the trace of the surrounding [`with_trace`], or a new trace if there is none.
 pub(crate) fn current_or_new() -> Option<TraceParent> {
     current_or(|| Some(new_trace()))
 }

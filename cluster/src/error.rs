@@ -1,4 +1,4 @@
-//! Errors of this crate, one type per operation.
+//! This crate's errors, one type per operation.
 
 use std::path::PathBuf;
 use std::{fmt, io};
@@ -13,13 +13,13 @@ use v1::outcome::Kind;
 use crate::config::IdentityError;
 use crate::raft::{GroupError, OpenError, StoredGroupsError};
 
-/// Why a node could not start from its metadata folder.
+/// Why a node could not start from its metadata directory.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A newer build wrote the folder: start that build.
+    /// A newer build wrote the metadata directory: start that build.
     #[error("the metadata directory has format {found}, and this build reads up to format {supported}")]
     NewerFormat {
-        /// The folder's format.
+        /// The metadata directory's format.
         found: u32,
         /// The newest format this build knows.
         supported: u32,
@@ -30,7 +30,7 @@ pub enum StartError {
          7299152d, or empty the data directory"
     )]
     EarlierFormat {
-        /// The folder's format.
+        /// The metadata directory's format.
         found: u32,
     },
     /// A newer build applied commands that this build does not know: start that build.
@@ -49,10 +49,10 @@ pub enum StartError {
         /// The damage.
         detail: String,
     },
-    /// The folder belongs to another node: choose the right one.
+    /// The metadata directory belongs to another node: choose the right one.
     #[error("the metadata directory belongs to node {found}, not to node {expected}; correct --data-dir")]
     OtherNode {
-        /// The node that the folder names.
+        /// The node recorded in the metadata directory.
         found: NodeId,
         /// The node that was to start.
         expected: NodeId,
@@ -62,15 +62,15 @@ pub enum StartError {
         "the metadata directory belongs to cluster {found}, not to cluster {expected}; correct --data-dir"
     )]
     OtherCluster {
-        /// The cluster that the folder names.
+        /// The cluster recorded in the metadata directory.
         found: ClusterId,
         /// The cluster that was to start.
         expected: ClusterId,
     },
-    /// The operating system refused access, or another process has the folder open.
+    /// The operating system refused access, or another process has the metadata directory open.
     #[error("the metadata directory cannot be opened: {0}")]
     Io(#[source] io::Error),
-    /// openraft refused the content of the folder.
+    /// openraft refused the metadata directory's content.
     #[error("the metadata plane cannot run: {detail}")]
     Raft {
         /// The message of openraft.
@@ -155,7 +155,7 @@ pub enum ProposeError {
         /// The voters of the group that this node cannot reach.
         unreachable: UnreachableVoters,
     },
-    /// The command was sent, but no answer arrived. It may or may not be committed. Repeating the same command is safe
+    /// The command was sent, but no response arrived. It may or may not be committed. Repeating the same command is safe
     /// (INV-IDEMPOTENT).
     #[error("it is unknown whether the command to group {group} was committed{unreachable}")]
     Unknown {
@@ -192,7 +192,7 @@ impl Classified for ProposeError {
     }
 }
 
-/// Why a read could not be as new as required.
+/// Why a read could not meet the required freshness.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader confirmed the end of its log with a quorum in time. Retry later, or read `any`.
@@ -225,7 +225,7 @@ pub enum ReadError {
         /// The stopped group.
         group: GroupId,
     },
-    /// This storage node got no answer from a directory node in time. Retry later.
+    /// This storage node got no response from a directory node in time. Retry later.
     #[error("no directory node responded to this storage node in time: {detail}")]
     NoDirectory {
         /// Why the last attempt failed.
@@ -260,7 +260,7 @@ pub enum CommandError {
     /// The directory could not be read. A claim may have been granted nevertheless; the call may be repeated.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The size of a pin is unknown, because none of its blocks is stored.
+    /// The pin's size is unknown, because none of its blocks is stored.
     #[error(
         "none of these blocks is stored, so the size of the pin is unknown; put the blocks first, or raise \
          --directory-memory if `hearth doctor` reports a full directory"
@@ -280,7 +280,7 @@ impl CommandError {
         Self::Refused { reason: RefusalReason::UnknownNamespace, detail }
     }
 
-    /// Converts an outcome other than the success of the command: a refusal, or the outcome of another command.
+    /// Converts an unsuccessful outcome: a refusal, or an outcome that belongs to another command.
     pub(crate) fn unexpected(kind: &Kind) -> Self {
         match kind {
             Kind::Refused(refused) => {
@@ -358,17 +358,17 @@ impl Classified for BootstrapError {
     }
 }
 
-/// Why a cluster is not recovered from the loss of its majority.
+/// Why a cluster that has lost its majority is not recovered.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum RecoverError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     DataDir(#[from] IdentityError),
     /// The metadata cannot be read.
     #[error(transparent)]
     Metadata(#[from] StartError),
-    /// The folder belongs to no cluster.
+    /// The data directory belongs to no cluster.
     #[error("the data directory {} belongs to no cluster, so there is nothing to recover", path.display())]
     NoCluster { path: PathBuf },
     /// The node was removed, or has not received the metadata yet.
@@ -382,7 +382,7 @@ pub enum RecoverError {
          hearthd on this node"
     )]
     HasQuorum {
-        /// Voters that answer, and this node if it is one.
+        /// Voters that respond, including this node if it is a voter.
         answering: usize,
         /// All voters.
         voters: usize,
@@ -425,7 +425,7 @@ pub enum RecoverError {
         name: String,
         address: String,
     },
-    /// The folder was restored from an older copy.
+    /// The data directory was restored from an older copy.
     #[error("the data directory of this node is an old copy; recover the cluster on another node")]
     OldFolder,
 }
@@ -448,7 +448,7 @@ pub enum JoinError {
         /// The address as given.
         seed: String,
     },
-    /// The seed did not answer before the deadline.
+    /// The seed did not respond before the deadline.
     #[error(
         "the seed {seed} cannot be reached: {detail}; check that hearthd runs there and that --join names \
          its --listen address"
@@ -484,7 +484,7 @@ pub enum JoinError {
         /// The name in the configuration.
         expected: ClusterName,
     },
-    /// The seed answered, but its cluster could not admit the node before the deadline, for example without a leader.
+    /// The seed responded, but its cluster could not admit the node before the deadline, for example without a leader.
     #[error("the cluster behind seed {seed} cannot admit this node yet: {detail}")]
     NotAdmittedYet {
         /// The seed's address.
@@ -498,8 +498,7 @@ pub enum JoinError {
         /// Names both nodes and the fix.
         detail: String,
     },
-    /// A node has registered with the uuid of this one: the data folder is an older copy. The caller joins with a new
-    /// uuid.
+    /// A node has registered with this node's uuid, so the data directory is an older copy. The caller joins with a new uuid.
     #[error("the cluster behind seed {seed} already knows this node: {detail}")]
     OldFolder {
         /// The seed's address.
@@ -535,8 +534,8 @@ impl Classified for JoinError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum MemberError {
-    /// Another process registered with the identity of this node, most likely from a copy of its folder. This process
-    /// must stop serving (INV-FENCE).
+    /// Another process registered with this node's identity, most likely from a copy of its data directory. This process must
+    /// stop serving (INV-FENCE).
     #[error(
         "another process registered as node {node} and has incarnation {newer} now; run only one process for each \
          --data-dir, and none for a copy of it"
@@ -546,7 +545,8 @@ pub enum MemberError {
         /// The incarnation of the other process.
         newer: Incarnation,
     },
-    /// The registered process of this node still runs, so this process has a copy of its folder. The copy must stop.
+    /// This node's registered process is still running, so the current process uses a copy of its data directory and must
+    /// stop.
     #[error(
         "node {node} runs at {original}, and the data directory of this process at {copy} is a copy of that node's; to add \
          a node, start this process with an empty --data-dir and another --name; to move the node, stop it at \
@@ -559,8 +559,8 @@ pub enum MemberError {
         /// The address of this process.
         copy: String,
     },
-    /// The node was removed permanently, and no group needs its vote any more. It must erase its blocks and stop. To
-    /// join again it needs an empty folder.
+    /// The node was removed permanently, and no group needs its vote any more. It must erase its blocks and stop. To join
+    /// again it needs an empty data directory.
     #[error(
         "node {node} was removed from the cluster and stops serving; to join again, start it with an empty \
          --data-dir and --join"
@@ -603,7 +603,7 @@ pub enum MemberError {
 }
 
 impl MemberError {
-    /// Whether the identity of the node has ended, but its host may join the cluster again with a new one.
+    /// Whether the node's identity is no longer valid, but its host may rejoin the cluster with a new one.
     pub fn allows_new_identity(&self) -> bool {
         matches!(
             self,

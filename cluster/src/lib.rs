@@ -1,4 +1,4 @@
-//! Cluster metadata of Hearth: which nodes exist, and which node has a replica of which block.
+//! Hearth's cluster metadata: which nodes exist, and which node has a replica of which block.
 //!
 //! Group 0, the control group, stores nodes, registered engines, namespaces and pins. The other groups, the directory
 //! groups, share the map from blocks to replicas. A few directory nodes keep a copy of all groups in memory, and Raft keeps
@@ -9,20 +9,20 @@
 //! Each module uses only the modules above it in this list.
 //!
 //! - `environment`: clock, threads and hooks that a simulation replaces
-//! - `state`: replicated state of each group, and the pure function that applies a command to it
-//! - `config`: configuration of a node; identity, format and lock of its data folder
-//! - `raft`: log, snapshots and transport of the groups; the only module that uses openraft and RocksDB
+//! - `state`: each group's replicated state, and the pure function that applies a command to it
+//! - `config`: node configuration; data directory identity, format and lock
+//! - `raft`: Raft logs, snapshots and transport; the only module that uses openraft and RocksDB
 //! - `error`: one enum per operation
 //! - `node`: what both roles use: the control state, the groups on this node, their leaders, links, reads and proposals
 //! - `membership`: forming or joining a cluster, introductions, registration, heartbeats and probes, recovery
-//! - `roles`: the directory node and the storage node behind one interface, and the duties of a leader
+//! - `roles`: the directory node and the storage node behind one interface, and leader duties
 //! - `blocks`: lookups, prefill claims, pins, announcements and block reports
 //! - `cluster`: [`Cluster`], the public handle, which connects all parts
 //!
 //! # Types to know first
 //!
-//! - [`Cluster`] is the handle of a running member.
-//! - [`LookupResult`] has the locations of blocks, and how old that information may be.
+//! - [`Cluster`] is the handle to a running member.
+//! - [`LookupResult`] has block locations, and how old that information may be.
 //! - [`BlockSource`] is implemented by the node's store. The cluster reads from it which blocks the node has.
 //!
 //! # Example
@@ -47,8 +47,8 @@
 //!
 //! # Cancel safety
 //!
-//! Every future of this crate can be dropped at any time. A command may still be committed after its future was
-//! dropped; the method's documentation describes the consequence.
+//! Every future in this crate can be dropped at any time. A command may still be committed after its future was dropped; the
+//! method's documentation describes the consequence.
 
 mod blocks;
 mod cluster;

@@ -2,7 +2,7 @@
 //!
 //! That crate compiles 343 files one by one, and each parses the same headers again. Here dozens of files form one
 //! translation unit, which takes a quarter of the CPU time. The library is optimised if the profile is. All builds in a
-//! target folder share it, whatever their packages and features, unless their compilers or flags differ.
+//! target directory share it, whatever their packages and features, unless their compilers or flags differ.
 
 use std::error::Error;
 use std::fs::{self, File};
@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if !script.exists() {
         fs::write(script, "INPUT(librocksdb.a)\n")?;
     }
-    // The linker searches this folder before those of the system.
+    // The linker searches this directory before the system directories.
     println!("cargo::rustc-link-search=native={}", folder.display());
     Ok(())
 }
@@ -86,7 +86,7 @@ fn configure(sources: &Path) -> Result<cc::Build, env::VarError> {
     Ok(build)
 }
 
-/// Returns the folder for the library of this compiler with these flags. The flags contain the version of RocksDB.
+/// Returns the library directory for this compiler and these flags. The flags include the RocksDB version.
 fn library_folder(build: &cc::Build) -> Result<PathBuf, Box<dyn Error>> {
     let compiler = build.try_get_compiler()?;
     let version = compiler.to_command().arg("--version").output()?.stdout;

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Packs compiled programs into a wheel, a Debian package, a tarball and an OCI image, with a bill of materials and checksums.
+"""Packs compiled binaries into a wheel, a Debian package, a tarball and an OCI image, with a bill of materials and checksums.
 
-The artifacts declare what the programs really need, so a build for tests gives other names than `compile.sh`.
+The artifacts declare what the binaries actually require, so a test build produces different names from `compile.sh`.
 `docs/internals/release.md` describes them.
 """
 
@@ -28,24 +28,24 @@ IMAGE_PROGRAMS = ("hearthd", "hearth", "hearth-gateway")
 PROGRAMS = (*IMAGE_PROGRAMS, "hearth-bench")
 MODULE = "lib_hearth.so"
 MOUNT = "opt/hearth"
-"""The directory of the image and of the Debian package that an engine's container mounts."""
+"""The directory in the image and the Debian package that an engine's container mounts."""
 CRATES = ("hearth", "hearth-python")
 DESCRIPTION = "Cluster-wide KV cache for LLM inference engines"
 ELF_MACHINES = {62: "x86_64", 183: "aarch64"}
-"""The architectures by the field `e_machine` of a program (elf(5))."""
+"""Architectures by a binary's `e_machine` field (elf(5))."""
 DEBIAN_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 LIBRARY_PACKAGES = {"libgcc_s.so.1": "libgcc-s1", "libstdc++.so.6": "libstdc++6"}
-"""The Debian packages of the libraries that are not part of glibc."""
+"""The Debian packages for libraries that are not part of glibc."""
 MANYLINUX_GLIBC = (2, 28)
 IMAGE_USER = 65532
 IMAGE_FOLDERS = ("var/lib/hearth", "run/hearth")
-"""The folders of the image that belong to its user."""
+"""The image directories that the image's user owns."""
 RDMA_PACKAGES = ("libibverbs1", "librdmacm1", "ibverbs-providers", "libnl-3-200", "libnl-route-3-200")
-"""The Debian packages of rdma-core and of its libraries. The programs load them when they start."""
+"""The Debian packages for rdma-core and its libraries. The binaries load them at startup."""
 LOCK_CAPABILITY = struct.pack("<5I", 0x0200_0000, 1 << 14, 0, 0, 0).decode()
 """The attribute `security.capability` that permits IPC_LOCK, in revision 2 (capabilities(7)).
 
-The capability is not effective, because the kernel would then refuse to start `hearthd` in a container that lacks it.
+The capability is not effective, because the kernel would then refuse to start `hearthd` in a container that does not have it.
 """
 CARGO_TREE_LINE = re.compile(r"^(\S+) v([^ |]+)[^|]*\|(.*?)(?: \(\*\))?$", re.MULTILINE)
 """Name, version and licence in a line of `cargo tree --format={p}|{l}`, such as `log v0.4.27|MIT OR Apache-2.0 (*)`."""
@@ -57,7 +57,7 @@ def run(*command: str | Path, cwd: Path = ROOT) -> str:
 
 
 def read_commit() -> tuple[str, str]:
-    """Returns the hash of the source's commit, and its time in seconds since 1970. An archive of the source has only a time."""
+    """Returns the source's commit hash, and the commit time in seconds since 1970. A source archive has only a time."""
     if not (ROOT / ".git").exists():
         return "unknown", str(int((ROOT / "Cargo.toml").stat().st_mtime))
     revision, committed_at = run("git", "log", "-1", "--format=%H %ct").split()
@@ -72,21 +72,21 @@ def install(source: Path, destination: Path) -> None:
 
 
 def copy_package(package: Path, tree: Path) -> None:
-    """Copies the source of a Python package into `tree`. Every user can read the copy, whatever the modes in the clone are."""
+    """Copies a Python package's source into `tree`. The copy is world-readable, regardless of the file modes in the clone."""
     for file in package.rglob("*"):
         if file.is_file() and "__pycache__" not in file.parts and file.suffix != ".so":
             install(file, tree / file.relative_to(package.parent))
 
 
 def read_architecture(program: Path) -> str:
-    """Returns the architecture of a program, as `uname -m` names it."""
+    """Returns a binary's architecture, as `uname -m` names it."""
     with program.open("rb") as file:
         header = file.read(20)
     return ELF_MACHINES[int.from_bytes(header[18:20], "little")]
 
 
 def read_glibc_version(elf_headers: str) -> tuple[int, int]:
-    """Returns the newest version of glibc that the output of `readelf` names, but at least that of manylinux."""
+    """Returns the newest glibc version in the `readelf` output, but at least the manylinux baseline."""
     versions = [MANYLINUX_GLIBC]
     for major, minor in re.findall(r"GLIBC_(\d+)\.(\d+)", elf_headers):
         versions.append((int(major), int(minor)))
@@ -110,7 +110,7 @@ class Release:
         manifest = tomllib.loads((ROOT / "Cargo.toml").read_text())
         self.version = manifest["workspace"]["package"]["version"]
         self.revision, committed_at = read_commit()
-        # All files have the time of the commit, so equal programs give equal artifacts.
+        # All files get the commit time, so identical binaries produce identical artifacts.
         self.time_s = int(os.environ.setdefault("SOURCE_DATE_EPOCH", committed_at))
 
         elf_files = [binaries / name for name in (*PROGRAMS, MODULE)]
@@ -119,7 +119,7 @@ class Release:
         self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in elf_headers]
 
     def write_wheel(self) -> str:
-        """Writes a wheel with the Python packages, and with the programs as their scripts. Returns the name of its file."""
+        """Writes a wheel with the Python packages, and with the binaries as scripts. Returns its file name."""
         tree = self.work / "wheel"
         name = self._install_package(tree)
         for package in (ROOT / "bench/agents/hearth_agents", ROOT / "testkit/python/hearth_testkit"):
@@ -161,13 +161,13 @@ class Release:
         return name
 
     def install_mount(self, tree: Path) -> None:
-        """Puts the files into `tree` that give Hearth to an engine whose `PYTHONPATH` has that directory."""
+        """Installs into `tree` the files that make Hearth available to an engine with that directory on its `PYTHONPATH`."""
         install(ROOT / "python/mount/sitecustomize.py", tree / "sitecustomize.py")
         install(self.binaries / "hearth", tree / "bin/hearth")
         self._install_package(tree / "packages")
 
     def _install_programs(self, root: Path, programs: tuple[str, ...]) -> None:
-        """Puts the programs and `MOUNT` into a root directory. The program `hearth` is a link into `MOUNT`."""
+        """Installs the binaries and `MOUNT` into a root directory. The `hearth` binary is a link into `MOUNT`."""
         self.install_mount(root / MOUNT)
         for program in programs:
             if program != "hearth":
@@ -186,7 +186,7 @@ class Release:
         return tag
 
     def write_deb(self) -> None:
-        """Writes a Debian package with the programs, the systemd unit and its settings."""
+        """Writes a Debian package with the binaries, the systemd unit and its settings."""
         tree = self.work / "deb"
         self._install_programs(tree, PROGRAMS)
         install(HERE / "hearthd.service", tree / "usr/lib/systemd/system/hearthd.service")
@@ -216,7 +216,7 @@ class Release:
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, self.output)
 
     def write_tarball(self) -> None:
-        """Writes the programs, their systemd unit and the files of `MOUNT` as a tarball, for distributions without dpkg."""
+        """Writes the binaries, their systemd unit and the files in `MOUNT` as a tarball, for distributions without dpkg."""
         name = f"hearth-{self.version}-linux-{self.architecture}"
         tree = self.work / "tarball" / name
         self.install_mount(tree)
@@ -229,7 +229,7 @@ class Release:
         shutil.move(self.work / f"{name}.tar.gz", self.output)
 
     def write_image(self, debs: list[Path], bill: Path) -> None:
-        """Writes an OCI image with the programs on top of the packages `debs`, for a user without privileges."""
+        """Writes an OCI image with the binaries on top of the packages `debs`, for an unprivileged user."""
         tree = self.work / "rootfs"
         self._install_base_system(tree, debs)
         self._install_hearth(tree, bill)
@@ -241,7 +241,7 @@ class Release:
         self._archive(layout, self.output / f"hearth-{self.version}-{self.debian_architecture}.oci.tar")
 
     def _install_base_system(self, tree: Path, debs: list[Path]) -> None:
-        """Creates the root folder of the image from the files of Debian packages, with a link for each command of BusyBox."""
+        """Creates the image's root directory from Debian packages, with a link for each BusyBox command."""
         for folder in ("bin", "sbin", "lib", "lib64"):
             (tree / "usr" / folder).mkdir(parents=True)
             (tree / folder).symlink_to(f"usr/{folder}")
@@ -262,7 +262,7 @@ class Release:
                 link.symlink_to("busybox")
 
     def _install_hearth(self, tree: Path, bill: Path) -> None:
-        """Adds the programs, their folders and their user to the root folder of the image."""
+        """Adds the binaries, their directories and their user to the image's root directory."""
         self._install_programs(tree, IMAGE_PROGRAMS)
         install(bill, tree / "usr/share/doc/hearth/sbom.cdx.json")
         install(ROOT / "LICENSE", tree / "usr/share/doc/hearth/copyright")
@@ -276,7 +276,7 @@ class Release:
         (tree / "etc/group").write_text(f"root:x:0:\nhearth:x:{IMAGE_USER}:\n")
 
     def _write_oci_layout(self, layout: Path, layer: Path) -> None:
-        """Creates the folder `layout` with an image that has the archive `layer` as its only layer."""
+        """Creates the directory `layout` with an image that has the archive `layer` as its only layer."""
         created = datetime.fromtimestamp(self.time_s, UTC).isoformat()
         labels = {
             "title": "hearth",
@@ -309,7 +309,7 @@ class Release:
         run("umoci", "gc", f"--layout={layout}")
 
     def write_bill(self, debs: list[Path]) -> Path:
-        """Writes the crates in the programs and the packages in the image as CycloneDX. Returns the file."""
+        """Writes the crates in the binaries and the packages in the image as CycloneDX. Returns the file."""
         selection = [f"--package={crate}" for crate in CRATES]
         selection.append(f"--target={self.architecture}-unknown-linux-gnu")
         tree = run("cargo", "tree", "--locked", "--edges=normal,no-proc-macro", "--prefix=none", "--format={p}|{l}", *selection)
@@ -332,14 +332,14 @@ class Release:
         return path
 
     def image_packages(self, cache: Path) -> list[Path]:
-        """Returns the Debian packages of the image. Only those that the cache lacks need the network."""
+        """Returns the image's Debian packages. Only those missing from the cache need the network."""
         cache.mkdir(parents=True, exist_ok=True)
         apt_options = ["-o", "APT::Sandbox::User=root"]
         if self.architecture != os.uname().machine:
             apt_options += self._fetch_package_lists(cache / f"lists-{self.debian_architecture}")
 
         debs = []
-        # glibc loads libgcc to end threads.
+        # glibc loads libgcc to terminate threads.
         for package in sorted({"libc6", "libgcc-s1", "busybox", *RDMA_PACKAGES, *self.libraries}):
             description = run("apt-cache", *apt_options, "show", "--no-all-versions", package)
             version = re.search(r"^Version: (.*)$", description, re.MULTILINE)[1]
@@ -372,19 +372,19 @@ class Release:
         return options
 
     def _run_in(self, tree: Path, program: str, *arguments: str) -> str:
-        """Returns the output of a program of the image. A program for another architecture runs in an emulator."""
+        """Runs a binary from the image and returns its output. A binary for another architecture runs in an emulator."""
         if self.architecture == os.uname().machine:
             return run(tree / program, *arguments)
         return run(f"qemu-{self.architecture}-static", "-L", tree, tree / program, *arguments)
 
     def _archive(self, tree: Path, path: Path) -> None:
-        """Writes the contents of the folder `tree` to the tar file `path`."""
+        """Writes the contents of the directory `tree` to the tar file `path`."""
         with tarfile.open(path, "w") as archive:
             for entry in sorted(tree.iterdir()):
                 archive.add(entry, entry.name, filter=self._normalize)
 
     def _normalize(self, entry: tarfile.TarInfo) -> tarfile.TarInfo:
-        """Gives an entry of an archive an owner, a time and capabilities that do not depend on the host of the build."""
+        """Gives an archive entry an owner, a time and capabilities that do not depend on the build host."""
         owner = IMAGE_USER if entry.name in IMAGE_FOLDERS else 0
         entry.uid = owner
         entry.gid = owner

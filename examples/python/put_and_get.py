@@ -17,7 +17,7 @@ def main(addr: str) -> None:
     # An engine sets the time after which it computes a block instead of waiting for it.
     client = hearth.Client(addr, layout=hearth.Layout("example", block_tokens=64), deadline_ms=30_000)
 
-    # An engine has a hash of all tokens up to the end of each block. Blocks can also be numpy arrays or torch tensors.
+    # An engine uses a hash of all tokens up to the end of each block. Blocks can also be numpy arrays or torch tensors.
     keys = [os.urandom(32) for _ in range(2)]
     blocks = [os.urandom(BLOCK_BYTES) for _ in keys]
     stored = client.put_from(keys, blocks)

@@ -1,4 +1,4 @@
-//! The copies and checksums of [`hearth_crc32`], counted as bytes that a CPU has touched.
+//! Wrappers for the [`hearth_crc32`] copies and checksums that count the bytes touched by a CPU.
 
 use std::cell::RefCell;
 

@@ -1,4 +1,4 @@
-//! Moves KV-cache blocks between the memory of an inference engine and the memory of a node.
+//! Moves KV-cache blocks between inference engine memory and node memory.
 //!
 //! ```text
 //! client                                              node
@@ -29,7 +29,7 @@
 //! ```
 //!
 //! # Types to know first
-//! - [`Connection`]: the client end of a connection, with [`Transport`] for its requests
+//! - [`Connection`]: the client side of a connection, with [`Transport`] for its requests
 //! - [`SharedPool`]: the connections to one node, whose number follows the bytes in flight
 //! - [`BlockBuf`]: where a received block goes: a buffer, an engine's memory, a GPU, or nowhere, if it can be read in
 //!   the node's memory
@@ -37,12 +37,12 @@
 //! - [`BlockService`]: the store behind a server
 //!
 //! # Modules
-//! - `transport`, `service`: the traits of the two ends, with their requests and results
-//! - [`session`]: the state of a client's requests and the verification of answers, without I/O
+//! - `transport`, `service`: the client and server traits, with their requests and results
+//! - [`session`]: client request state and response verification, without I/O
 //! - `connection`: frames over any byte stream: client, server, TLS, flow control, and the three transports
 //! - `buffer`: memory that blocks are received into
 //! - `shm`, `rdma`, `gpu`: memory shared within a host, transfers by RDMA devices, copies to and from GPUs
-//! - `drivers`: safe wrappers of the CUDA driver API and the RDMA verbs
+//! - `drivers`: safe wrappers for the CUDA driver API and the RDMA verbs
 //! - `copy_crc32`, `topology`: copying with a checksum, and the distance between memory and devices
 //!
 //! # Cancel safety
@@ -61,7 +61,7 @@ mod shm;
 mod topology;
 mod transport;
 
-// The tests of hostile RDMA peers need both the private types and the block store of the other tests.
+// The hostile RDMA peer tests need both the private types and the other tests' block store.
 #[cfg(test)]
 extern crate self as hearth_fabric;
 #[cfg(test)]

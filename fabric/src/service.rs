@@ -1,4 +1,4 @@
-//! Server API of the fabric: the block store of a node, as the transports use it.
+//! The fabric's server API: a node's block store, as the transports use it.
 
 use std::future::Future;
 use std::time::Instant;
@@ -51,20 +51,20 @@ pub struct PutRequest {
     pub depth: u32,
     /// Purpose and rank of a copy sent by another node; `None` for a block sent by a client.
     pub copy_of: Option<CopyHead>,
-    /// Whether the client's own node has directed the block to another node, for lack of space.
+    /// Whether the client's local node has redirected the block to another node because it has no free space.
     pub is_overflow: bool,
     /// The trace of the client's call, which names its request.
     pub trace: Option<TraceParent>,
 }
 
-/// The outcome of a get or a put whose client has named its trace.
+/// The outcome of a traced get or put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestSummary {
     /// What the client stated about the request.
     pub trace: RequestTrace,
-    /// When the request began to arrive.
+    /// When the request started arriving.
     pub started: Instant,
-    /// Blocks that were answered. Others remain if the request was cancelled or the connection ended.
+    /// Blocks that received a response. Others remain if the request was cancelled or the connection closed.
     pub answered_blocks: u16,
     /// Blocks that were found or stored.
     pub ok_blocks: u16,
@@ -76,7 +76,7 @@ pub struct RequestSummary {
     pub failure: Option<BlockStatus>,
 }
 
-/// Identity of the peer of a connection. It does not depend on the transport (INV-CALLER).
+/// A connection peer's identity. It does not depend on the transport (INV-CALLER).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// Any peer of a service without TLS.
@@ -86,9 +86,8 @@ pub enum Caller {
 }
 
 impl Caller {
-    /// Whether the peer may send copies of blocks, which name their namespace themselves. With certificates, only nodes
-    /// may do so, because a tenant could otherwise write to other namespaces (INV-TENANT). Without certificates, every
-    /// peer may.
+    /// Whether the peer may send block copies, which name their own namespace. With certificates, only nodes may do so,
+    /// because a tenant could otherwise write to other namespaces (INV-TENANT). Without certificates, every peer may.
     pub const fn may_copy(&self) -> bool {
         match self {
             Self::Anonymous => true,
@@ -97,26 +96,25 @@ impl Caller {
     }
 }
 
-/// Block store of a node, as the transports use it.
+/// A node's block store, as the transports use it.
 ///
 /// *Errors*: never [`BlockStatus::Ok`].
 ///
-/// *Cancel safety*: a transport drops a future at the deadline of its request, or when the connection ends. The
-/// implementation then releases everything that the request held (INV-LEAK).
+/// *Cancel safety*: a transport drops a future at its request's deadline, or when the connection closes. The implementation
+/// then releases everything that the request held (INV-LEAK).
 ///
-/// A future that completes when it is first polled, such as a hit in memory, is answered without waiting for any other
-/// block.
+/// If a future completes on its first poll, as for a memory hit, the response is sent without waiting for any other block.
 pub trait BlockService: Send + Sync + 'static {
     /// Access to the bytes of a stored block, which stay readable and unchanged until this is dropped.
     type Lease: AsRef<[u8]> + Send + Sync + 'static;
     /// Memory to receive a block into. Dropping it releases it unused.
     type Slot: AsMut<[u8]> + AsRef<[u8]> + Send + 'static;
 
-    /// Returns the identity of this node. It is read for every get, so that a new incarnation fences requests at once.
+    /// Returns this node's identity. It is read for every get, so that a new incarnation fences requests immediately.
     fn peer_info(&self) -> PeerInfo;
 
-    /// Returns the certificates of the node, if it has any. Every transport then serves only callers with a certificate of
-    /// the cluster (INV-CALLER).
+    /// Returns the node's certificates, if it has any. Every transport then serves only callers with a cluster certificate
+    /// (INV-CALLER).
     fn tls(&self) -> Option<&Tls> {
         None
     }
@@ -192,8 +190,8 @@ pub trait BlockService: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<PutAck, BlockStatus>> + Send;
 
-    /// Repeats the put of a stored block, without its bytes: counts a use, and applies the retention and the
-    /// acknowledgement level of `request`. The checksums of `request` have no meaning.
+    /// Repeats the put of a stored block, without its bytes: counts a use, and applies the retention and acknowledgement
+    /// level from `request`. The checksums in `request` are ignored.
     ///
     /// Returns [`BlockStatus::Miss`] if the block is not stored, and [`BlockStatus::BadRequest`] if its length is not `len`.
     fn put_stored(
@@ -225,6 +223,6 @@ pub trait BlockService: Send + Sync + 'static {
     /// Removes a block. Returns `Ok` if it was stored and `Miss` if not.
     fn remove(&self, namespace: NamespaceId, key: BlockKey) -> impl Future<Output = BlockStatus> + Send;
 
-    /// Takes the outcome of a request with a trace, when its last answer is ready to be written. Does not block.
+    /// Receives a traced request's outcome when its last response is ready to be written. Does not block.
     fn record_request(&self, _namespace: NamespaceId, _summary: &RequestSummary) {}
 }

@@ -1,21 +1,21 @@
 //! The gateway between agents and inference engines.
 //!
-//! An agent sends the same growing prompt again and again. The gateway keeps the start of that prompt the same, byte by
-//! byte, sends each request to the engine that has or can load most of it, and marks which blocks the store keeps. The
-//! engine renders the prompt and parses the output, so the gateway changes no answer (INV-SAME).
+//! An agent sends the same growing prompt again and again. The gateway keeps that prompt's prefix byte-identical, sends each
+//! request to the engine that has or can load most of it, and marks which blocks the store keeps. The engine renders the
+//! prompt and parses the output, so the gateway never changes a response (INV-SAME).
 //!
 //! | module | contents |
 //! |---|---|
-//! | `protocols/` | requests, hints and answers of chat completions, Responses and Messages, and the conversation that they share |
-//! | `sessions/` | what must stay the same between the requests of a session |
-//! | `model/` | the template and the tokenizer of a model, which predict its prompts |
-//! | `placement/` | the choice of an engine, and the moment for it |
-//! | `engines/` | the HTTP interface of engines |
+//! | `protocols/` | requests, hints and responses for chat completions, Responses and Messages, and the conversation that they share |
+//! | `sessions/` | what must stay the same between a session's requests |
+//! | `model/` | a model's template and tokenizer, which predict its prompts |
+//! | `placement/` | which engine serves a request, and when |
+//! | `engines/` | the engines' HTTP interface |
 //! | `fleet/` | which engines exist, and which models they serve |
 //! | `tenants/` | keys and limits |
-//! | `memory/` | budgets of bytes, and the erasure of prompts |
-//! | `gateway/` | the way of a request through these modules |
-//! | `server`, `startup/` | HTTP interface, settings and start |
+//! | `memory/` | memory budgets, and prompt erasure |
+//! | `gateway/` | the request path through these modules |
+//! | `server`, `startup/` | HTTP interface, settings and startup |
 
 pub mod engines;
 pub mod fleet;

@@ -28,23 +28,23 @@ use crate::gateway::{AccessRecord, EngineRequest, EventWriter, Gateway};
 use crate::protocols::{ApiError, ErrorKind, Protocol, unix_seconds};
 use crate::tenants::{RequestBody, Tenant};
 
-/// Limit of a request's body, also after decompression. A prompt of a million tokens has about 5 MB.
+/// Maximum request body size, also after decompression. A million-token prompt takes about 5 MB.
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Time in which a body must arrive. A client that stops sending would otherwise occupy its tenant's memory for ever.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Events that are buffered for a client that reads slowly. When the buffer is full, the engine's stream waits too, for
 /// a limited time.
 const EVENTS_MAX: usize = 1_024;
-/// Names the part of a prompt that changed since the last request of the session.
+/// Names the prompt part that changed since the session's last request.
 const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
 /// Has the number of images and files in tool results that a note has replaced.
 const OMITTED_MEDIA_HEADER: &str = "x-hearth-omitted-media";
 /// Names the kinds of the offered tools that the model has not received.
 const OMITTED_TOOLS_HEADER: &str = "x-hearth-omitted-tools";
-/// Without this header, the libraries of OpenAI and Anthropic repeat every request that gets a status of 500 or above.
+/// Without this header, the OpenAI and Anthropic SDKs retry every request that gets status 500 or above.
 const SHOULD_RETRY_HEADER: &str = "x-should-retry";
 
-/// What the handlers share.
+/// State shared by the HTTP handlers.
 #[derive(Clone)]
 pub struct ServerState {
     /// The models, sessions and tenants.
@@ -122,7 +122,7 @@ pub fn routes(state: ServerState) -> Router {
         .with_state(state)
 }
 
-/// Returns the route that answers the requests of a protocol.
+/// Returns the route that serves a protocol's requests.
 fn serving(protocol: Protocol) -> MethodRouter<ServerState> {
     post(move |client: Client, body: Body| serve(client, protocol, body))
 }
@@ -272,8 +272,8 @@ impl FromRequestParts<ServerState> for Client {
     }
 }
 
-/// Handles a request that a model answers, and returns a stream of events or one body. Headers of the response name the
-/// part of the prompt that has changed since the session's previous request, and the omitted media and tools, if there are any.
+/// Handles an inference request, and returns an event stream or one body. Response headers name the prompt part that changed
+/// since the session's previous request, and any omitted media and tools.
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let gateway = Arc::clone(&client.state.gateway);
     let record = Arc::clone(&client.record);
@@ -289,8 +289,8 @@ async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
     let mut response = if prepared.request.is_streamed {
         let (sender, receiver) = mpsc::channel(EVENTS_MAX);
         let writer = EventWriter::new(prepared.request.encoder(), sender.clone());
-        // The request runs in a task of its own, because this handler returns after the first event. The task ends early
-        // if the client closes the connection.
+        // The request runs in a separate task, because this handler returns after the first event. The task ends early if the
+        // client closes the connection.
         tokio::spawn(async move {
             tokio::select! {
                 _answer = gateway.serve(prepared, trace, &record, Some(writer)) => {}
@@ -326,8 +326,8 @@ async fn prepare(client: Client, protocol: Protocol, body: Body) -> Result<Engin
     client.state.gateway.prepare(protocol, body, client.headers, client.tenant).await
 }
 
-/// Waits for the first of the `events`, and returns the response that streams all of them. If an error comes first, the
-/// response is a plain error with its own HTTP status.
+/// Waits for the first of the `events`, and returns the response that streams them all. If an error comes first, the response
+/// is a plain error with its own HTTP status.
 async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: Protocol) -> Response {
     let first = events.recv().await;
     if let Some(Err(error)) = &first {
@@ -343,7 +343,7 @@ async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: P
     Sse::new(events.map(Ok::<Event, Infallible>)).into_response()
 }
 
-/// Handles a request for the number of tokens in a prompt. No answer is generated.
+/// Handles a request to count a prompt's tokens. No output is generated.
 async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Response {
     match count_prompt_tokens(client, protocol, body).await {
         Ok(tokens) => Json(protocol.token_count_body(tokens)).into_response(),
@@ -351,7 +351,7 @@ async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Respons
     }
 }
 
-/// Reads and parses the body of a request, and returns the number of tokens in its prompt.
+/// Reads and parses a request body, and returns its prompt token count.
 async fn count_prompt_tokens(client: Client, protocol: Protocol, body: Body) -> Result<usize, ApiError> {
     let body = read_body(&client.tenant, body).await?;
     client.state.gateway.count_tokens(protocol, body, client.tenant).await

@@ -10,18 +10,18 @@ use crate::layout::{LayoutId, ModelTag};
 use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
 
-/// The place of the layout's tag in a key. Apart from it and the fields below, a key is a digest of at least 128 bits.
+/// The position of the layout tag in a key. Apart from it and the fields below, a key is a digest of at least 128 bits.
 const TAG_BYTES: Range<usize> = 16..24;
 /// Marks a key whose tag ends with a purge epoch.
 const EPOCH_MARKER: [u8; 2] = [0xe9, 0x0c];
 /// The place of [`EPOCH_MARKER`] in such a key.
 const EPOCH_MARKER_BYTES: Range<usize> = 24..26;
-/// Marks the key of a part of a segment. Another key may contain these bytes by chance or by intent, which at worst
-/// lowers the rank of blocks in its own namespace.
+/// Marks the key of a segment part. Another key may contain these bytes by chance or by intent, which at worst lowers the
+/// eviction rank of blocks in its own namespace.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
-/// The place of [`PART_MARKER`] in the key of a part.
+/// The position of [`PART_MARKER`] in a part key.
 const PART_MARKER_BYTES: Range<usize> = 26..28;
-/// The place of the segment's number of parts in the key of a part.
+/// The position of the segment's part count in a part key.
 const PART_COUNT_BYTES: Range<usize> = 28..30;
 /// The place of the part's index in its key.
 const PART_INDEX_BYTES: Range<usize> = 30..32;
@@ -71,7 +71,7 @@ impl FromStr for PrefixHash {
     }
 }
 
-/// The key of a block: a digest of its layout and prefix hash. It is unique only within a namespace.
+/// A block key: a digest of the block's layout and prefix hash. It is unique only within a namespace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey(pub [u8; 32]);
 
@@ -82,7 +82,7 @@ impl BlockKey {
         hasher.update(&layout.0);
         hasher.update(prefix.as_bytes());
         let mut key = *hasher.finalize().as_bytes();
-        // The tag replaces a part of the digest, so that a store can find the blocks of a layout by their keys alone.
+        // The tag replaces part of the digest, so that a store can find a layout's blocks by their keys alone.
         key[TAG_BYTES].copy_from_slice(layout.tag());
         if !layout.has_epoch() {
             return Self(key).without_epoch_marker();
@@ -91,8 +91,8 @@ impl BlockKey {
         Self(key)
     }
 
-    /// Clears the marker of an epoch, which the digest in a key without an epoch can contain by chance. A purge would
-    /// take such a key for that of an engine.
+    /// Clears the epoch marker, which the digest in a key without an epoch can contain by chance. A purge would mistake such
+    /// a key for an engine key.
     #[must_use]
     pub fn without_epoch_marker(mut self) -> Self {
         if self.0[EPOCH_MARKER_BYTES] == EPOCH_MARKER {
@@ -101,8 +101,7 @@ impl BlockKey {
         self
     }
 
-    /// Returns the model tag and the purge epoch of an engine's key; `None` if its layout has no
-    /// [epoch](LayoutId::in_epoch).
+    /// Returns an engine key's model tag and purge epoch; `None` if its layout has no [epoch](LayoutId::in_epoch).
     pub fn model_and_epoch(&self) -> Option<(ModelTag, u32)> {
         if self.0[EPOCH_MARKER_BYTES] != EPOCH_MARKER {
             return None;
@@ -111,16 +110,16 @@ impl BlockKey {
         Some((*model_tag, u32::from_be_bytes(*epoch.first_chunk()?)))
     }
 
-    /// The tag of the key's layout, by which a store finds the blocks of a model or a layout without any metadata.
+    /// The key's layout tag, with which a store finds a model's or a layout's blocks without any metadata.
     pub fn tag(&self) -> &[u8] {
         &self.0[TAG_BYTES]
     }
 
-    /// Returns the key of part `index` of the segment with this key, which is divided into `count` parts. The only part
-    /// of an undivided segment has the key of the segment.
+    /// Returns the key of part `index` of the segment with this key, which is divided into `count` parts. An undivided
+    /// segment's only part has the segment's key.
     ///
-    /// *Shapes*: the first 26 bytes of this key, a marker of two bytes, then `count` and `index` in little-endian
-    /// order. A store can therefore find the other parts without any metadata.
+    /// *Shapes*: the first 26 bytes of this key, a two-byte marker, then `count` and `index` in little-endian order. A store
+    /// can therefore find the other parts without any metadata.
     #[must_use]
     pub fn part(mut self, index: u16, count: u16) -> Self {
         if count > 1 {
@@ -131,14 +130,14 @@ impl BlockKey {
         self
     }
 
-    /// Returns the keys of the other parts of this key's segment, so that a store can demote them when one part is lost.
-    /// The iterator is empty unless this key has the form that [`Self::part`] gives to a divided segment.
+    /// Returns the other part keys in this key's segment, so that a store can demote them when one part is lost. The iterator
+    /// is empty unless this key has the form that [`Self::part`] gives to a divided segment.
     pub fn other_parts(self) -> impl Iterator<Item = Self> {
         let (own_index, count) = self.index_and_count();
         (0..count).filter(move |index| *index != own_index).map(move |index| self.part(index, count))
     }
 
-    /// Returns the keys of `parts` consecutive parts of this key's segment, beginning with this key. Returns `None` if the
+    /// Returns the keys of `parts` consecutive parts in this key's segment, starting with this key. Returns `None` if the
     /// segment has fewer.
     pub fn consecutive_parts(self, parts: u16) -> Option<impl Iterator<Item = Self>> {
         let (own_index, count) = self.index_and_count();
@@ -148,7 +147,7 @@ impl BlockKey {
         Some((own_index..own_index + parts).map(move |index| self.part(index, count)))
     }
 
-    /// Returns the index of this key among the parts of its segment, and their number. An undivided segment has one part.
+    /// Returns this key's part index and its segment's part count. An undivided segment has one part.
     fn index_and_count(&self) -> (u16, u16) {
         let count = self.u16_at(PART_COUNT_BYTES);
         let index = self.u16_at(PART_INDEX_BYTES);
@@ -202,7 +201,7 @@ pub struct BlockId {
     pub key: BlockKey,
 }
 
-/// A change to the replicas of a node: a block was added to a tier, or removed from it.
+/// A change to a node's replicas: a block was added to a tier, or removed from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockDelta {
     /// The block.
@@ -222,7 +221,7 @@ pub enum RemoteDurability {
     Durable,
     /// No other node is known to have such a replica.
     NotDurable,
-    /// The directory is being asked in the background. A later call returns its answer.
+    /// A directory query is running in the background. A later call returns its result.
     Pending,
 }
 

@@ -8,7 +8,7 @@ pub enum ErrorKind {
     Retry,
     /// Look up the location again, or send the request to another node.
     Reroute,
-    /// Correct the request, or the state that the message names. Repeating it at once does not help.
+    /// Correct the request, or the state that the message names. Retrying immediately does not help.
     FixRequest,
     /// Stop using this component, and notify the operator.
     Stop,

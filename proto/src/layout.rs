@@ -7,9 +7,9 @@ use std::str::FromStr;
 use crate::hex;
 use crate::ids::IdError;
 
-/// Length of the tag of a model, with which the id of each of its layouts begins.
+/// Length of the model tag, which prefixes each of the model's layout ids.
 const MODEL_TAG_BYTES: usize = 4;
-/// Length of the tag of a layout: the start of its id, including the tag of the model.
+/// Length of the layout tag: the start of the layout id, including the model tag.
 const LAYOUT_TAG_BYTES: usize = 8;
 /// Marks the id of a layout that has a purge epoch.
 const EPOCH_MARKER: [u8; 8] = *b"in epoch";
@@ -26,16 +26,16 @@ pub type ModelTag = [u8; MODEL_TAG_BYTES];
 pub struct LayoutId(pub [u8; 32]);
 
 impl LayoutId {
-    /// Returns the tag of the layout, which is the start of its id. The key of each block in this layout contains the
-    /// tag ([`BlockKey::tag`](crate::BlockKey::tag)).
+    /// Returns the layout tag, which is the start of the layout id. Each block key in this layout contains the tag
+    /// ([`BlockKey::tag`](crate::BlockKey::tag)).
     pub fn tag(&self) -> &[u8] {
         &self.0[..LAYOUT_TAG_BYTES]
     }
 
-    /// Returns the id of this layout in a purge epoch. Nodes neither store nor serve its blocks once a purge has given
-    /// the model a higher epoch (INV-REVOKE).
+    /// Returns this layout's id in a purge epoch. Nodes neither store nor serve its blocks once a purge has given the model a
+    /// higher epoch (INV-REVOKE).
     ///
-    /// *Shapes*: the tag of the model, `epoch` in big-endian order, a marker of 8 bytes, and 16 bytes of the digest.
+    /// *Shapes*: the model tag, `epoch` in big-endian order, an 8-byte marker, and 16 bytes of the digest.
     #[must_use]
     pub fn in_epoch(mut self, epoch: u32) -> Self {
         self.0[MODEL_TAG_BYTES..LAYOUT_TAG_BYTES].copy_from_slice(&epoch.to_be_bytes());
@@ -43,12 +43,12 @@ impl LayoutId {
         self
     }
 
-    /// Whether this is a result of [`Self::in_epoch`].
+    /// Whether this id was returned by [`Self::in_epoch`].
     pub fn has_epoch(&self) -> bool {
         self.0[EPOCH_MARKER_BYTES] == EPOCH_MARKER
     }
 
-    /// Returns the tag of a model: a short hash of its name, with which the tags of all of its layouts begin.
+    /// Returns a model's tag: a short hash of its name, which prefixes all its layout tags.
     pub fn model_tag(model: &str) -> ModelTag {
         let digest = blake3::derive_key("hearth.v1 model", model.as_bytes());
         *digest.first_chunk().expect("a digest has 32 bytes")
@@ -88,9 +88,9 @@ pub struct Layout {
     pub dtype: String,
     /// Tokens in one block.
     pub block_tokens: u32,
-    /// Tensor-parallel rank of this worker, and the number of ranks.
+    /// This worker's tensor-parallel rank, and the rank count.
     pub tensor_parallel: (u32, u32),
-    /// Pipeline-parallel rank of this worker, and the number of ranks.
+    /// This worker's pipeline-parallel rank, and the rank count.
     pub pipeline_parallel: (u32, u32),
     /// Shape of a block's bytes, outermost first, such as layers, K and V, tokens, heads, head size.
     pub shape: Vec<u64>,
@@ -114,7 +114,7 @@ impl Layout {
         }
     }
 
-    /// Returns the id of the layout: the tag of its model, followed by the rest of a digest of all fields.
+    /// Returns the layout id: the model tag, followed by the rest of a digest over all fields.
     pub fn id(&self) -> LayoutId {
         let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 layout");
         // Each text and list is preceded by its length, so that different layouts never hash the same bytes.
@@ -136,7 +136,7 @@ impl Layout {
         }
 
         let mut id = *hasher.finalize().as_bytes();
-        // Each block key contains the start of this id, so a store can find all blocks of a model by their keys.
+        // Each block key contains the start of this id, so a store can find all of a model's blocks by their keys.
         id[..MODEL_TAG_BYTES].copy_from_slice(&LayoutId::model_tag(&self.model));
         LayoutId(id)
     }

@@ -1,5 +1,4 @@
-//! Types and formats that all crates of Hearth share: identifiers, limits, error kinds, protobuf services and the
-//! frames of the data plane.
+//! Types and formats that all Hearth crates share: identifiers, limits, error kinds, protobuf services and data-plane frames.
 //!
 //! Everything here is pure: no clock, no randomness, no files, no sockets.
 //!
@@ -9,7 +8,7 @@
 //! | [`layout`] | the properties that decide whether engines can use each other's blocks |
 //! | [`frame`] | binary frames between clients and nodes |
 //! | [`limits`] | limits that two crates or both ends of a protocol share |
-//! | [`v1`], [`router`], [`router_nodes`] | protobuf messages and services, generated from the folder `proto/` |
+//! | [`v1`], [`router`], [`router_nodes`] | protobuf messages and services, generated from the `proto/` directory |
 //! | [`hex`], [`json`] | text formats |
 //!
 //! Read [`BlockKey`], [`Layout`] and [`ErrorKind`] first. A block key names a block by its layout and the tokens up
@@ -50,10 +49,10 @@ pub use prefetch::{prefetch, prefetch_address};
 pub use retention::{AckLevel, BlockKind, CopyPurpose, Priority, Retention, Tier, Urgency};
 pub use text::{hex, json};
 
-/// Whether this process acts as the next release, for the test of rolling upgrades. It then offers one frame version and
-/// one command version more than this release defines.
+/// Whether this process acts as the next release, for the rolling upgrade test. It then offers one frame version and one
+/// command version more than this release defines.
 ///
-/// That needs the feature `next-release`, which the programs of a release never have, and the environment variable
+/// That needs the feature `next-release`, which release binaries never have, and the environment variable
 /// `HEARTH_TEST_NEXT_RELEASE`.
 #[inline]
 pub fn is_next_release() -> bool {
@@ -62,27 +61,27 @@ pub fn is_next_release() -> bool {
     cfg!(feature = "next-release") && *IS_REQUESTED
 }
 
-/// Protobuf messages and gRPC services of nodes, package `hearth.v1`.
+/// Protobuf messages and gRPC services that nodes provide, package `hearth.v1`.
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 pub mod v1 {
     tonic::include_proto!("hearth.v1");
 }
 
 impl v1::Node {
-    /// Whether the node no longer counts as a member of the cluster: it was removed, or it is down and another node has
-    /// replaced it.
+    /// Whether the node no longer counts as a cluster member: it was removed, or it is down and another node has replaced it.
     pub fn is_retired(&self) -> bool {
         self.state() == v1::NodeState::Removed || self.is_replaced
     }
 
-    /// Whether the node should be running, so that its silence is a fault. It is neither retired nor stopped in order.
+    /// Whether the node should be running, so that its silence is a fault: it has neither been retired nor shut down
+    /// gracefully.
     pub fn is_expected(&self) -> bool {
         !self.is_retired() && !self.is_stopped
     }
 }
 
 impl v1::Purge {
-    /// Whether the purge selects the blocks of all namespaces that were deleted.
+    /// Whether the purge selects the blocks in all deleted namespaces.
     pub fn is_for_deleted_namespaces(&self) -> bool {
         self.tag.is_empty() && self.model.is_none()
     }
@@ -94,8 +93,8 @@ impl router::PromptTokens {
         self.engine.saturating_add(self.hearth).saturating_add(self.computed)
     }
 
-    /// Returns the share of the prompt tokens that engines found in a cache and did not compute, from 0 to 1. Returns
-    /// `None` if no tokens were counted.
+    /// Returns the fraction of prompt tokens that engines found in a cache and did not compute, from 0 to 1. Returns `None`
+    /// if no tokens were counted.
     pub fn hit_rate(&self) -> Option<f64> {
         let total = self.total();
         if total == 0 {
@@ -104,7 +103,7 @@ impl router::PromptTokens {
         Some(1.0 - self.computed as f64 / total as f64)
     }
 
-    /// Returns the computed tokens of each cause, with the name of the cause in metrics and in JSON.
+    /// Returns the computed token count for each cause, with the cause's name as used in metrics and JSON.
     pub fn computed_by_cause(&self) -> [(&'static str, u64); 5] {
         [
             ("not_stored", self.not_stored),
@@ -146,6 +145,6 @@ mod packages {
 
 /// Protobuf messages and gRPC service between the router and the other nodes, package `hearth.router.nodes.v1`.
 pub use packages::router::nodes::v1 as router_nodes;
-/// Protobuf messages and gRPC service of the router, package `hearth.router.v1`. The messages also have a JSON form:
-/// see [`json`].
+/// The router's protobuf messages and gRPC service, package `hearth.router.v1`. The messages also have a JSON form: see
+/// [`json`].
 pub use packages::router::v1 as router;

@@ -26,10 +26,10 @@
 //! }
 //! ```
 
-/// Defines the enum `PlantedBug` with the bugs of the calling crate.
+/// Defines the enum `PlantedBug` with the calling crate's bugs.
 ///
-/// At most one bug is on at a time, for all threads of the process. Tests that switch bugs on therefore run alone in
-/// their process.
+/// At most one bug is on at a time, for all threads in the process. Tests that switch bugs on therefore run alone in their
+/// process.
 #[macro_export]
 macro_rules! planted_bugs {
     ($($(#[$doc:meta])* $bug:ident,)*) => {
@@ -43,7 +43,7 @@ macro_rules! planted_bugs {
         static ACTIVE_BUG: ::std::sync::atomic::AtomicUsize = ::std::sync::atomic::AtomicUsize::new(usize::MAX);
 
         impl PlantedBug {
-            /// Every bug, in the order of the list.
+            /// Every bug, in declaration order.
             pub const ALL: &'static [Self] = &[$(Self::$bug,)*];
 
             /// Switches this bug on and the previous one off.

@@ -1,13 +1,13 @@
 //! Prefetch hints to the processor.
 #![allow(unsafe_code)] // The instruction has no safe form.
 
-/// Starts loading the cache line in which a value begins, and returns without waiting.
+/// Starts loading the cache line that holds a value's first byte, and returns without waiting.
 #[inline]
 pub fn prefetch<T>(value: &T) {
     prefetch_address(std::ptr::from_ref(value).addr());
 }
 
-/// Starts loading the cache line of an address, and returns without waiting. The address need not be valid.
+/// Starts loading the cache line at an address, and returns without waiting. The address need not be valid.
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 #[inline]
 pub fn prefetch_address(address: usize) {
@@ -16,7 +16,7 @@ pub fn prefetch_address(address: usize) {
     unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::without_provenance(address)) };
 }
 
-/// Starts loading the cache line of an address, and returns without waiting. The address need not be valid.
+/// Starts loading the cache line at an address, and returns without waiting. The address need not be valid.
 #[cfg(all(target_arch = "aarch64", not(miri)))]
 #[inline]
 pub fn prefetch_address(address: usize) {

@@ -1,4 +1,4 @@
-"""Client of Hearth, the cluster-wide KV cache for LLM inference.
+"""Python client for Hearth, the cluster-wide KV cache for LLM inference.
 
     import hearth
 
@@ -7,8 +7,8 @@
     hits = client.get_into(hashes, buffers)      # reads each block directly into its buffer
     hits.prefix                                  # number of leading blocks that need no computation
 
-A problem of the store never fails a request: every call returns by its deadline, and a store that is slow, full or
-unavailable looks like one without the blocks. Only invalid arguments raise exceptions (`hearth.Error`).
+A store failure never fails a request: every call returns by its deadline, and a store that is slow, full or unavailable
+produces cache misses. Only invalid arguments raise exceptions (`hearth.Error`).
 """
 
 from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, GpuCache, Job, Snapshot, process_counters

@@ -5,7 +5,7 @@ from typing import Any, final
 
 @final
 class BlockResults:
-    """The outcomes of a job's blocks, in the order of its keys: a sequence of `bool`."""
+    """A job's per-block results in key order, as a sequence of `bool`."""
 
     @property
     def prefix(self) -> int: ...
@@ -43,7 +43,7 @@ class Gpu:
 
 @final
 class GpuCache:
-    """The KV cache of an engine on a GPU, which is described once."""
+    """An engine's KV cache on a GPU. Its memory layout is described once."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class GpuBlock:
 
 @final
 class Snapshot:
-    """The bytes of a block at one point of a stream, as a buffer for one put."""
+    """A block's bytes at one point in a stream, used as the buffer for one put."""
 
     def read(self) -> tuple[bytes, int]: ...
 

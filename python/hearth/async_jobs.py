@@ -15,7 +15,7 @@ class _Waiters:
         loop.add_reader(self._queue.fileno(), self._wake)
 
     def add(self, job: Job, future: asyncio.Future[None]) -> None:
-        """Completes a future when a job ends. Several futures may wait for one job."""
+        """Completes a future when a job finishes. Several futures may wait for one job."""
         futures = self._futures.setdefault(job, [])
         futures.append(future)
         # One notification completes all futures of the job, so only the first future requests it.
@@ -23,7 +23,9 @@ class _Waiters:
             job.notify(self._queue)
 
     def _wake(self) -> None:
-        """Completes the futures of all jobs that have ended. The event loop calls this when the queue's eventfd is readable."""
+        """Completes the futures of all jobs that have finished. The event loop calls this when the queue's eventfd is
+        readable.
+        """
         for job in self._queue.drain():
             for future in self._futures.pop(job, ()):
                 # The future of a cancelled wait is done already.
@@ -35,7 +37,7 @@ _waiters: WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = WeakKeyDictio
 
 
 async def wait_for_job(job: Job) -> BlockResults:
-    """Waits until the job ends. Cancelling the wait cancels the job, so that the buffers belong to the caller again."""
+    """Waits until the job finishes. Cancelling the wait cancels the job, which returns the buffers to the caller."""
     if job.done():
         return job.result()
 

@@ -1,10 +1,10 @@
-"""Exceptions for invalid arguments and configurations. A failure of the store is a miss and raises none."""
+"""Exceptions for invalid arguments and configurations. A store failure is a cache miss and raises no exception."""
 
 import builtins
 
 
 class Error(Exception):
-    """Base class of all errors of this package."""
+    """Base class for all errors in this package."""
 
 
 class ConfigError(Error, ValueError):

@@ -1,4 +1,4 @@
-"""The layout of blocks, which determines whose bytes are interchangeable."""
+"""The block layout, which determines which engines can share blocks."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -8,10 +8,10 @@ from ._hearth import layout_id
 
 @dataclass(frozen=True)
 class Layout:
-    """All properties that determine the bytes of a block.
+    """All properties that determine a block's bytes.
 
-    Engines share blocks only if their layouts are equal, because the layout is part of every key. An engine with
-    several kinds of blocks, such as one per group of layers, has one layout for each.
+    Engines share blocks only if their layouts are equal, because the layout is part of every key. An engine with several
+    block kinds, such as one per layer group, has one layout for each.
     """
 
     model: str
@@ -23,9 +23,9 @@ class Layout:
     block_tokens: int = 1
     """Number of tokens in a block."""
     tensor_parallel: tuple[int, int] = (0, 1)
-    """Tensor-parallel rank of this worker, and the number of ranks."""
+    """This worker's tensor-parallel rank, and the rank count."""
     pipeline_parallel: tuple[int, int] = (0, 1)
-    """Pipeline-parallel rank of this worker, and the number of ranks."""
+    """This worker's pipeline-parallel rank, and the rank count."""
     shape: tuple[int, ...] = ()
     """Shape of a block, outermost dimension first, such as layers, K and V, tokens, heads, head size."""
     page_order: str = "raw"
@@ -35,7 +35,7 @@ class Layout:
 
     @cached_property
     def id(self) -> bytes:
-        """Digest of the layout, 32 bytes. `hearth get --layout` accepts it in hexadecimal digits."""
+        """The layout's 32-byte digest. `hearth get --layout` accepts it in hex."""
         return bytes(
             layout_id(
                 self.model,

@@ -1,7 +1,7 @@
-"""The logger `hearth`: the events of the native library, and their way into the log of an engine.
+"""The `hearth` logger, which forwards native library events to the engine's log.
 
-The native library never takes the interpreter's lock to log. It sends each event as a datagram, which a thread of this
-module reads.
+The native library never takes the GIL to log. It sends each event as a datagram, which a reader thread in this module
+receives.
 """
 
 import atexit
@@ -33,20 +33,20 @@ def join_logger(name: str) -> None:
 
 
 def prefix_levels() -> None:
-    """Begins each line of `hearth` with its level, for an engine whose format has none."""
+    """Prefixes each `hearth` log line with its level, for an engine whose log format omits levels."""
     log.addFilter(_prefix_level)
 
 
 def _prefix_level(record: logging.LogRecord) -> bool:
-    """Puts the name of a record's level before its message. As a filter of the logger, it returns true to keep the record."""
+    """Prefixes a record's message with its level name. As a logger filter, it returns true to keep the record."""
     record.msg = f"{record.levelname}: {record.msg}"
     return True
 
 
 def start_reader(descriptor: int) -> None:
-    """Starts the thread that logs the events of a datagram socket. The native library calls this once in each process."""
+    """Starts the thread that logs events from a datagram socket. The native library calls this once per process."""
     events = socket.socket(fileno=descriptor)
-    # The program may have set a default timeout for all sockets.
+    # The application may have set a default timeout for all sockets.
     events.settimeout(None)
     # The interpreter joins other threads before it runs `atexit`, so only a daemon can be stopped there.
     reader = threading.Thread(target=_read_events, args=(events,), name="hearth-log", daemon=True)
@@ -55,9 +55,9 @@ def start_reader(descriptor: int) -> None:
 
 
 def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
-    """Ends the reader thread when the interpreter exits, after the thread has logged the remaining events.
+    """Stops the reader thread when the interpreter exits, after the thread has logged the remaining events.
 
-    A thread that still ran could hold the lock of an output stream while the interpreter ends.
+    A running thread could hold an output stream's lock during interpreter shutdown.
     """
     # A forked process inherits this function and shares the socket with its parent, but does not have the thread.
     if not reader.is_alive():
@@ -70,7 +70,7 @@ def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
 def _read_events(events: socket.socket) -> None:
     """Logs the events of the socket until `_stop_reader` shuts it down."""
     while event := events.recv(EVENT_BYTES_MAX):
-        # An error of one handler must not end the log.
+        # An error in one handler must not stop logging.
         with suppress(Exception):
             _log_event(event.decode(errors="replace"))
 

@@ -1,7 +1,7 @@
-"""Adds Hearth to an engine in an unchanged image. Python runs this file at its start if the directory is in `PYTHONPATH`.
+"""Adds Hearth to an engine in an unchanged image. Python runs this file at startup if the directory is in `PYTHONPATH`.
 
-The directory also has `bin/hearth`, and the package in `packages`. In a process that starts vLLM, SGLang or a worker of Dynamo,
-this file adds the flags of `hearth run`. Other processes, such as Ray's workers, only get the package.
+The directory also has `bin/hearth`, and the package in `packages`. In a process that starts vLLM, SGLang or a Dynamo worker,
+this file adds the `hearth run` flags. Other processes, such as Ray's workers, only get the package.
 
 If Hearth cannot run, the engine starts unchanged, and the log has the cause and the fix (INV-HARMLESS). This file therefore uses
 nothing that is newer than Python 3.6.
@@ -17,7 +17,7 @@ DIRECTORY = os.path.dirname(os.path.abspath(__file__))
 PACKAGES = os.path.join(DIRECTORY, "packages")
 PYTHON_VERSION_MIN = (3, 11)
 ENGINE_PROGRAMS = ("vllm", "sglang")
-"""The programs whose command `serve` starts an engine."""
+"""The commands whose `serve` subcommand starts an engine."""
 ENGINE_MODULES = ("vllm.entrypoints.", "sglang.launch_server", "dynamo.vllm", "dynamo.sglang")
 """The beginnings of the modules that start an engine with `python -m`."""
 ADAPTERS = ("hearth.vllm", "hearth.sglang")
@@ -35,7 +35,7 @@ def log(message: str) -> None:
 
 
 def find_engine_command() -> "list[str]":
-    """Returns this process's command without the interpreter's options if it starts an engine, and otherwise no words."""
+    """Returns this process's command without the interpreter's options if it starts an engine, and otherwise an empty list."""
     program, *arguments = getattr(sys, "argv", None) or [""]
     if program == "-m":
         # Python has not put the module into `sys.argv` yet. It is the word before the arguments.
@@ -50,7 +50,7 @@ def find_engine_command() -> "list[str]":
 
 
 def find_installed_release() -> str:
-    """Returns the directory of the package `hearth` that the image has, or an empty string.
+    """Returns the directory of the image's own `hearth` package, or an empty string.
 
     Raises:
         UnusableError: The name belongs to another package.
@@ -66,7 +66,7 @@ def find_installed_release() -> str:
 
 
 def has_adapter(command: "list[str]") -> bool:
-    """Returns whether a command has Hearth's flags already, in JSON or as a value of its own."""
+    """Returns whether a command has Hearth's flags already, in JSON or as a separate value."""
     return any(f'"{adapter}"' in word or word.rpartition("=")[2] == adapter for word in command for adapter in ADAPTERS)
 
 
@@ -98,7 +98,7 @@ def add_flags(command: "list[str]") -> None:
 
 
 def remove_package() -> None:
-    """Hides the mounted package from this process and from its children, so that the engine loads no plugin of Hearth."""
+    """Hides the mounted package from this process and from its children, so that the engine loads no Hearth plugin."""
     sys.path[:] = [entry for entry in sys.path if entry != PACKAGES]
     for name, module in list(sys.modules.items()):
         if (getattr(module, "__file__", None) or "").startswith(PACKAGES + os.sep):

@@ -1,4 +1,4 @@
-//! The outcomes of a job's blocks.
+//! A job's per-block results.
 
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
@@ -6,7 +6,7 @@ use pyo3::types::{PyIterator, PyList};
 
 use crate::jobs::BlockOutcome;
 
-/// The outcomes of a job's blocks, in the order of its keys: a sequence of `bool`.
+/// A job's per-block results in key order, as a sequence of `bool`.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct BlockResults {
     blocks: Vec<BlockOutcome>,
@@ -26,9 +26,9 @@ impl BlockResults {
         self.blocks.iter().take_while(|outcome| outcome.is_ok()).count()
     }
 
-    /// The status of each block as a word. After success it is the tier of the block, `stored`, `existed`, `removed`,
-    /// `demoted`, `retained`, `pinned` or `claimed`; after a failure it is the reason, such as `not_stored`, `unknown`,
-    /// `deadline`, `unreachable`, `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or `wrong_size`.
+    /// Each block's status as a string. After success it is the block's tier, `stored`, `existed`, `removed`, `demoted`,
+    /// `retained`, `pinned` or `claimed`; after a failure it is the reason, such as `not_stored`, `unknown`, `deadline`,
+    /// `unreachable`, `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or `wrong_size`.
     #[getter]
     fn statuses(&self) -> Vec<&'static str> {
         let statuses = self.blocks.iter().map(|outcome| match *outcome {

@@ -47,8 +47,7 @@ pub(crate) struct NativeClient {
 /// The fields of a `ReportEngineResponse`, in their order.
 type ReportResult = (u32, Vec<String>, Option<u64>);
 
-/// A chain of a lookup: a client, a layout id, an iterable of keys, whether the lookup is a use, and whether hit rates
-/// ignore it.
+/// A lookup chain: a client, a layout id, an iterable of keys, whether the lookup is a use, and whether hit rates ignore it.
 type PythonChain<'py> = (Bound<'py, NativeClient>, Vec<u8>, Bound<'py, PyAny>, bool, bool);
 
 /// A chain of a load: a client, whose parts apply, a layout id and keys.
@@ -68,7 +67,7 @@ impl NativeLoad {
         self.load.set_window(bytes_max, first_bytes_max);
     }
 
-    /// Returns how many of the first gets have started or have ended.
+    /// Returns how many leading gets have started or finished.
     fn started_count(&self) -> u64 {
         self.load.started_count()
     }
@@ -192,7 +191,7 @@ impl NativeClient {
         Ok(NativeLoad { load })
     }
 
-    /// Closes the connections after the running jobs have ended.
+    /// Closes the connections after the running jobs have finished.
     fn close(&self) {
         self.jobs.close();
     }
@@ -202,8 +201,8 @@ impl NativeClient {
         self.jobs.is_unavailable()
     }
 
-    /// Sends `source` to a node and loads it into `target`. Returns the name of the path by which the block has reached
-    /// the GPU, or `None` if no node that answers has the transport.
+    /// Sends `source` to a node and loads it into `target`. Returns the name of the path by which the block has reached the
+    /// GPU, or `None` if no responding node supports the transport.
     fn probe_gpu(
         &self,
         py: Python<'_>,
@@ -230,14 +229,14 @@ impl NativeClient {
         }
     }
 
-    /// Starts to report the measured speeds of this client's loads to the router, on behalf of an engine's worker.
+    /// Starts reporting this client's measured load speeds to the router, on behalf of an engine worker.
     fn report_bandwidth(&self, model: String, engine_id: String, dp_rank: u32) -> Result<(), ClientError> {
         let worker = router::ReportMeasurementsRequest { model, engine_id, dp_rank, ..Default::default() };
         self.jobs.report_bandwidth(worker)
     }
 
-    /// Sends a `ReportEngineRequest` in JSON. Returns the milliseconds until the next report, the traits of the model's
-    /// other layouts that are in use, and `next_event_seq`. Returns `None` if no node has answered.
+    /// Sends a `ReportEngineRequest` in JSON. Returns the milliseconds until the next report, the traits of the model's other
+    /// layouts that are in use, and `next_event_seq`. Returns `None` if no node has responded.
     fn report_engine(
         &self,
         py: Python<'_>,
@@ -259,8 +258,8 @@ impl NativeClient {
         py.detach(|| self.jobs.capacity_bytes(Duration::from_millis(deadline_ms.into())))
     }
 
-    /// Sends the `EventBatches` of a process. Returns the number of the next batch that the router needs, and the
-    /// milliseconds to wait before sending it. Returns `None` if no router has accepted the request.
+    /// Sends a process's `EventBatches`. Returns the next batch number that the router needs, and the milliseconds to wait
+    /// before sending it. Returns `None` if no router has accepted the request.
     fn forward_events(
         &self,
         py: Python<'_>,
@@ -278,7 +277,7 @@ impl NativeClient {
         Ok(result.ok().and_then(|response| Some((response.next_event_seq?, response.interval_ms))))
     }
 
-    /// Returns the `Epochs` of the namespace in JSON; `None` if no node has answered with newer ones than the given ones.
+    /// Returns the namespace's `Epochs` in JSON; `None` if no node has responded with epochs newer than the given ones.
     fn epochs(
         &self,
         py: Python<'_>,
@@ -291,7 +290,7 @@ impl NativeClient {
         Ok(epochs.map(|epochs| serde_json::json!(epochs).to_string()))
     }
 
-    /// Starts one lookup of all `chains`. The parts of each chain's client apply.
+    /// Starts one lookup for all `chains`. Each chain uses the parts that its client selects.
     fn submit_lookup(
         &self,
         py: Python<'_>,
@@ -378,7 +377,7 @@ impl NativeClient {
         self.submit(layout, keys, deadline_ms, operation)
     }
 
-    /// Ends a pin, and returns whether it existed. Returns `None` if the cluster has not confirmed the call.
+    /// Releases a pin, and returns whether it existed. Returns `None` if the cluster has not confirmed the call.
     fn unpin(&self, py: Python<'_>, id: [u8; 16], deadline_ms: u32) -> Result<Option<bool>, ClientError> {
         let timeout = Duration::from_millis(deadline_ms.into());
         py.detach(|| self.jobs.unpin(id, timeout))
@@ -453,10 +452,10 @@ impl NativeClient {
     }
 }
 
-/// Converts the failure of a GPU probe to the error that Python raises.
+/// Converts a GPU probe failure to the error that Python raises.
 ///
-/// A fault of the GPU is a device error, which fails the engine's self-test. So is a block that shared memory or TCP has
-/// damaged. Every other failure is a configuration error, which the self-test records before it tries the next transport.
+/// A GPU fault is a device error, which fails the engine's self-test. So is a block that shared memory or TCP has damaged.
+/// Every other failure is a configuration error, which the self-test records before it tries the next transport.
 fn probe_error(error: &ProbeError, transport: TransportKind) -> ClientError {
     let is_device_error = match error {
         ProbeError::Gpu(_) => true,
@@ -532,7 +531,7 @@ fn buffers_are_not_a_list() -> ClientError {
     ClientError::Memory("buffers must be a list with the memory of each block".into())
 }
 
-/// Returns the id of a layout. Blocks of equal layouts are interchangeable.
+/// Returns a layout's id. Blocks with equal layouts are interchangeable.
 #[pyfunction]
 #[allow(clippy::too_many_arguments)] // Python passes them by name.
 pub(crate) fn layout_id(

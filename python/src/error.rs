@@ -1,4 +1,4 @@
-//! Errors of the native client, and their conversion to the exceptions of `hearth.errors`.
+//! Native client errors, and their conversion to the exceptions in `hearth.errors`.
 
 use hearth_client::{DiscoveryError, GpuError, TlsError};
 use hearth_proto::IdError;

@@ -1,4 +1,4 @@
-//! The Python classes of the GPU transport: `Gpu`, `GpuCache`, `GpuBlock` and `Snapshot`.
+//! The GPU transport's Python classes: `Gpu`, `GpuCache`, `GpuBlock` and `Snapshot`.
 #![allow(unsafe_code)] // Trusts the engine's addresses and streams.
 
 use std::collections::BTreeMap;
@@ -16,11 +16,10 @@ use crate::logs::forward_logs;
 
 /// A CUDA GPU with the memory that its blocks pass through: a ring on the GPU, and pinned staging memory on the host.
 ///
-/// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it
-/// to its clients, because pinning the staging memory blocks all CUDA calls of the process for up to 0.2 s for each GB.
-/// A block may take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves at once exceed
-/// that. If the driver refuses to pin `staging_bytes`, the staging memory is smaller. Raises `DeviceError` with
-/// the cause and the fix.
+/// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it to
+/// its clients, because pinning the staging memory blocks all CUDA calls in the process for up to 0.2 s per GB. A block may
+/// take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves in one step exceed that. If the
+/// driver refuses to pin `staging_bytes`, the staging memory is smaller. Raises `DeviceError` with the cause and the fix.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Gpu {
     pub(crate) gpu: hearth_client::Gpu,
@@ -46,7 +45,7 @@ impl Gpu {
         })
     }
 
-    /// Starts to copy blocks to staging memory, after the earlier work in `stream`, which is a `cudaStream_t` of this GPU.
+    /// Starts copying blocks to staging memory, after the earlier work in `stream`, which is a `cudaStream_t` on this GPU.
     /// Later work in that stream may overwrite the blocks. Pass each result to one put.
     ///
     /// The result ends before the first block for which no memory is free.
@@ -132,12 +131,12 @@ fn pin_staging(gpu: &hearth_client::Gpu, wanted_bytes: usize) -> Result<Transfer
     Ok(memory)
 }
 
-/// The KV cache of an engine on a GPU, which is described once. The memory of a block then follows from page numbers.
+/// An engine's KV cache on a GPU. Its memory layout is described once. A block's memory then follows from page numbers.
 ///
-/// `allocations` has the address, the length in bytes and the owner of each allocation, which the cache keeps alive. `runs`
-/// are the contiguous pieces of one of the engine's blocks, in their order: the index of the allocation, the position of the
-/// page's number among the `columns` numbers of that block, the offset for page 0, the distance between two pages, and the
-/// length, all in bytes. The page `null_page` is never written, and is saved as zeros.
+/// `allocations` holds each allocation's address, length in bytes and owner, which the cache keeps alive. `runs` are the
+/// contiguous pieces of one engine block, in order: the allocation index, the page number's position among that block's
+/// `columns` numbers, the offset for page 0, the distance between two pages, and the length, all in bytes. The page
+/// `null_page` is never written, and is saved as zeros.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct GpuCache {
     gpu: hearth_client::Gpu,
@@ -179,8 +178,8 @@ impl GpuCache {
         Ok(Self { gpu: gpu.gpu.clone(), cache })
     }
 
-    /// Returns the buffers of `count` stored blocks, each of which consists of equally many of the engine's blocks. `pages`
-    /// has the page numbers of those, one block after the other. A get must not have a page twice, except the null page.
+    /// Returns buffers for `count` stored blocks, each made up of equally many engine blocks. `pages` holds their page
+    /// numbers, one engine block after the other. A get must not contain a page twice, except the null page.
     fn blocks(&self, py: Python<'_>, pages: Vec<u32>, count: usize) -> Result<Vec<GpuBlock>, ClientError> {
         let numbers_per_row = count.saturating_mul(self.cache.column_count());
         if pages.is_empty() || !pages.len().is_multiple_of(numbers_per_row) {
@@ -218,8 +217,8 @@ pub(crate) struct GpuBlock {
     pub(crate) list: ScatterList,
 }
 
-/// The bytes of a block at one point of a stream, as a buffer for one put. They occupy staging memory until the put has
-/// ended, or until this is deleted.
+/// A block's bytes at one point in a stream, used as the buffer for one put. They occupy staging memory until the put has
+/// finished, or until this object is deleted.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Snapshot {
     gpu: hearth_client::Gpu,
@@ -255,7 +254,7 @@ pub(crate) fn process_counters() -> BTreeMap<&'static str, u64> {
     [("cpu_bytes", cpu_bytes), ("registrations", registrations)].into()
 }
 
-/// Returns the folder with the sockets of the nodes on this host, if there is one.
+/// Returns the socket directory for the nodes on this host, if there is one.
 #[pyfunction]
 pub(crate) fn socket_dir() -> Option<std::path::PathBuf> {
     hearth_client::default_socket_dir()

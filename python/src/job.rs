@@ -16,11 +16,11 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after its deadline at which a waiting thread cancels a job (INV-DEADLINE).
 const DEADLINE_GRACE: Duration = Duration::from_millis(DEADLINE_GRACE_MS);
 
-/// A running or completed operation on blocks. `result()` waits for its end, `await` does so in asyncio, and
-/// `done()` returns at once.
+/// A running or completed operation on blocks. `result()` waits for it to finish, `await` does so in asyncio, and `done()`
+/// returns immediately.
 ///
-/// The buffers belong to the job until it ends, and stay allocated. A get may write to them at any time, and
-/// a block that changes during its put is rejected. The job does not access them after its end.
+/// The job owns the buffers and keeps them allocated until it finishes. A get may write to them at any time, and a block that
+/// changes during its put is rejected. A finished job does not access them.
 #[pyclass(frozen, eq, hash, module = "hearth")]
 pub(crate) struct Job {
     handle: Arc<JobHandle>,
@@ -43,18 +43,18 @@ impl Job {
         Self { handle }
     }
 
-    /// Drops the references to the caller's buffers, after the job has ended. Dropping them requires the interpreter's
-    /// lock, which the threads that execute jobs never take.
+    /// Drops the references to the caller's buffers, after the job has finished. Dropping them requires the GIL, which the
+    /// threads that execute jobs never take.
     fn release_buffers(&self, _py: Python<'_>) {
         drop(self.handle.take_memory());
     }
 
-    /// The time by which the job has ended, or else is cancelled by a thread that waits for it.
+    /// The time at which a waiting thread cancels the job if it has not finished.
     fn cancel_at(&self) -> Instant {
         self.handle.deadline() + DEADLINE_GRACE
     }
 
-    /// Waits for the end of the job until `until`, and returns whether it has ended. Cancels a job that is overdue.
+    /// Waits until the job finishes or `until` passes, and returns whether it has finished. Cancels an overdue job.
     fn wait_until(&self, py: Python<'_>, until: Instant) -> PyResult<bool> {
         let cancel_at = self.cancel_at();
         loop {
@@ -91,13 +91,13 @@ impl Job {
         self.handle.id()
     }
 
-    /// The id of the job's request in the logs and traces of nodes.
+    /// The id of the job's request in node logs and traces.
     #[getter]
     fn trace_id(&self) -> String {
         self.handle.trace_id().to_string()
     }
 
-    /// Returns whether the job has ended. If it has, the buffers belong to the caller again. Never blocks.
+    /// Returns whether the job has finished. If it has, the buffers belong to the caller again. Never blocks.
     fn done(&self, py: Python<'_>) -> bool {
         let has_ended = self.handle.has_ended();
         if has_ended {
@@ -106,7 +106,7 @@ impl Job {
         has_ended
     }
 
-    /// Waits until the job ends, for at most `timeout` seconds. Returns whether it has ended.
+    /// Waits at most `timeout` seconds for the job to finish. Returns whether it has finished.
     #[pyo3(signature = (timeout=None))]
     fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         // Without a timeout, or with one that is too long to represent, the wait lasts as long as the job.
@@ -114,20 +114,20 @@ impl Job {
         self.wait_until(py, until)
     }
 
-    /// Waits until the job ends, which happens by its deadline, and returns the outcome of each block.
+    /// Waits until the job finishes, which happens by its deadline, and returns each block's outcome.
     fn result(&self, py: Python<'_>) -> PyResult<BlockResults> {
         self.wait(py, None)?;
         self.release_buffers(py);
         Ok(BlockResults::new(self.handle.outcomes()))
     }
 
-    /// Ends the job now. Blocks that have not arrived are misses, and the buffers belong to the caller again.
+    /// Cancels the job immediately. Blocks that have not arrived are misses, and the buffers belong to the caller again.
     fn cancel(&self, py: Python<'_>) {
         py.detach(|| self.handle.cancel());
         self.release_buffers(py);
     }
 
-    /// Adds the job to a queue when it ends, or at once if it has ended.
+    /// Adds the job to a queue when it finishes, or immediately if it has already finished.
     fn notify(&self, queue: &CompletionQueue) {
         self.handle.notify(&queue.completed);
     }
@@ -170,7 +170,7 @@ impl CompletionQueue {
         self.completed.as_fd().as_raw_fd()
     }
 
-    /// Returns the jobs that have ended since the last call, in the order of their ends. Never blocks.
+    /// Returns the jobs that have finished since the last call, in completion order. Never blocks.
     fn drain(&self) -> Vec<Job> {
         self.completed.drain().into_iter().map(Job::new).collect()
     }

@@ -1,17 +1,15 @@
-//! The native module of the Python package `hearth-kv`: access to the memory of Python objects, and jobs that
-//! move blocks.
+//! The native module of the `hearth-kv` Python package: access to Python objects' memory, and jobs that move blocks.
 //!
-//! The threads that move blocks never take the interpreter's lock. The public Python API in `python/hearth/`
-//! is built on this module.
+//! The threads that move blocks never take the GIL. The public Python API in `python/hearth/` is built on this module.
 //!
 //! | Where | What |
 //! |---|---|
-//! | `client.rs` | conversion of arguments, and submission of jobs |
-//! | `job.rs`, `block_results.rs` | the Python classes of jobs, completion queues and results |
-//! | `jobs/` | execution of jobs on threads of this library |
+//! | `client.rs` | argument conversion and job submission |
+//! | `job.rs`, `block_results.rs` | the Python classes for jobs, completion queues and results |
+//! | `jobs/` | job execution on this library's threads |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
-//! | `gpu.rs` | GPUs, their paged caches, and snapshots of blocks |
-//! | `text.rs` | the parsers of sizes, durations and lists |
+//! | `gpu.rs` | GPUs, their paged caches, and block snapshots |
+//! | `text.rs` | parsers for sizes, durations and lists |
 //! | `error.rs`, `logs.rs` | exceptions, and events for Python's `logging` |
 
 mod block_results;

@@ -1,8 +1,8 @@
 //! Forwarding of this library's `tracing` events to Python's `logging`.
 //!
-//! An event becomes one datagram on a socket pair, and a thread of `hearth.logs` reads the other end. Sending never
-//! blocks and needs no interpreter, so a slow log cannot delay a transfer (INV-HARMLESS). The buffer of the socket is
-//! the queue: when it is full, events are dropped and counted (INV-BOUND).
+//! An event becomes one datagram on a socket pair, and a thread in `hearth.logs` reads the other end. Sending never blocks
+//! and needs no interpreter, so a slow log cannot delay a transfer (INV-HARMLESS). The socket buffer is the queue: when it is
+//! full, events are dropped and counted (INV-BOUND).
 
 use std::collections::HashMap;
 use std::fmt::{self, Write};
@@ -47,7 +47,7 @@ fn start(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// The sending end of one process.
+/// One process's sending end of the log socket.
 struct ProcessLog {
     process_id: u32,
     sender: UnixDatagram,

@@ -1,4 +1,4 @@
-//! The parsers of `hearth-text`, for the settings of engines. Each raises `ValueError` with a valid form.
+//! The `hearth-text` parsers, for engine settings. On invalid input, each raises a `ValueError` that shows a valid form.
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;

@@ -1,9 +1,9 @@
-"""Loads by all GPUs of a host at once, as the workers of an engine make them: from the local node, through the host's own
-NICs, and from a second host. Each case runs on idle GPUs and beside matrix multiplications.
+"""Concurrent loads on all a host's GPUs, as an engine's workers issue them: from the local node, through the host's own NICs,
+and from a second host. Each case runs on idle GPUs and alongside matrix multiplications.
 
 A case fails if a byte is wrong, if a block is missing, if a load takes a slower path than the host should have, or if a NIC
-has registered staging memory in small pages. Rates are reported beside that of the link, and have no goal. `run.sh` starts this
-program with `hearth_testkit` on its path.
+has registered staging memory in small pages. Rates are reported next to the link rate, and have no target. `run.sh` starts
+this script with `hearth_testkit` on its path.
 """
 
 import argparse
@@ -61,7 +61,7 @@ class Case:
 
 @dataclass
 class GpuResult:
-    """The measurements of one GPU in one case. *Units*: bytes per second."""
+    """One GPU's measurements in one case. *Units*: bytes per second."""
 
     gpu: int
     self_test_rates: dict[str, float] = field(default_factory=dict)
@@ -76,11 +76,11 @@ class GpuResult:
 
 
 class CheckFailedError(Exception):
-    """A load has not met the expectation."""
+    """A load did not meet expectations."""
 
 
 class Worker:
-    """Blocks in the memory of one GPU, and their client."""
+    """Blocks in one GPU's memory, and their client."""
 
     def __init__(self, ordinal: int, case: Case, block_bytes: int) -> None:
         self._case = case
@@ -99,7 +99,7 @@ class Worker:
         self._keys = [os.urandom(32) for _ in self._blocks]
 
     def prepare(self) -> None:
-        """Stores the blocks, runs the probe of the self-test, and waits for the connection that loads will use."""
+        """Stores the blocks, runs the self-test probe, and waits for the connection that loads will use."""
         result = self._client.put_from(self._keys, self._blocks)
         if result.prefix != BLOCK_COUNT:
             raise CheckFailedError(f"the node {self._case.addr} has not stored the blocks")
@@ -114,7 +114,7 @@ class Worker:
             self._wait_for_faster_path()
 
     def measure(self, barrier: threading.Barrier) -> float:
-        """Returns the rate of loads, which start together with those of the other GPUs."""
+        """Returns the load throughput. Loads start on all GPUs together."""
         rates = []
         for _ in range(ROUNDS):
             self._memory.write(bytes(self._memory.length))
@@ -161,7 +161,7 @@ class Worker:
 
 @contextmanager
 def keep_busy(device_name: str) -> Iterator[None]:
-    """Occupies all processors of a device with matrix multiplications, as the prefill of an engine does."""
+    """Saturates a device with matrix multiplications, as an engine's prefill does."""
     import torch
 
     device = torch.device(device_name)
@@ -187,7 +187,7 @@ def keep_busy(device_name: str) -> Iterator[None]:
 
 
 def check_gpu(ordinal: int, case: Case, options: argparse.Namespace, barrier: threading.Barrier) -> GpuResult:
-    """Runs a case on one GPU, in a process of its own."""
+    """Runs a case on one GPU, in a separate process."""
     os.environ |= case.environment
     result = GpuResult(ordinal)
     try:
@@ -215,7 +215,7 @@ def check_gpu(ordinal: int, case: Case, options: argparse.Namespace, barrier: th
 
 
 def check_case(case: Case, options: argparse.Namespace) -> list[GpuResult]:
-    """Runs a case on all GPUs at once, and prints a line for each."""
+    """Runs a case on all GPUs concurrently, and prints a line for each."""
     context = multiprocessing.get_context("spawn")
     with context.Manager() as shared, ProcessPoolExecutor(options.gpus, context, max_tasks_per_child=1) as pool:
         barrier = shared.Barrier(options.gpus, timeout=TIMEOUT_SECONDS)
@@ -256,13 +256,13 @@ def check_nics(before: list[Port], after: list[Port], options: argparse.Namespac
 
 
 def link_rate(options: argparse.Namespace) -> float:
-    """Returns the share of one GPU in the bytes per second of the host's NICs, which is at most that of one NIC."""
+    """Returns one GPU's share of the host's NIC bandwidth in bytes per second, capped at one NIC's rate."""
     rails = read_rails(options.rdma_devices)
     return sum(rail.bytes_per_second for rail in rails) / max(options.gpus, len({rail.card for rail in rails}))
 
 
 def check_local_node(options: argparse.Namespace, *, has_rdma: bool) -> dict[str, list[GpuResult]]:
-    """Starts a node on this host, and runs the cases that load from it. Returns the results by the name of the case."""
+    """Starts a node on this host, and runs the cases that load from it. Returns the results by case name."""
     results = {}
     with tempfile.TemporaryDirectory() as folder:
         os.environ["HEARTH_SOCKET_DIR"] = folder

@@ -1,7 +1,7 @@
-"""A node as the guides set it up, with TLS and a tenant, on the NICs and drives of this host.
+"""Checks for a node set up as in the guides, with TLS and a tenant, on this host's NICs and drives.
 
 The check fails if a NIC for the GPUs is unused or cannot be guarded before authentication, if the arena has small pages, or
-if `hearth doctor` finds an error or a problem with RDMA. `run.sh` starts this program with `hearth_testkit` on its path.
+if `hearth doctor` finds an error or a problem with RDMA. `run.sh` starts this script with `hearth_testkit` on its path.
 """
 
 import argparse
@@ -66,7 +66,7 @@ def running_node(drives: list[Path], *, has_rdma: bool) -> Iterator[Node]:
 
 
 def probe_nics(node: Node, options: argparse.Namespace) -> dict[str, dict[str, Any]]:
-    """Returns the result of `hearth fabric probe` for each NIC of the node that it advertises."""
+    """Returns the `hearth fabric probe` result for each NIC that the node advertises."""
     probes = run_hearth(node, "fabric", "probe", f"--block-bytes={options.block_bytes}", "--blocks=12")["transports"]
     by_address = {urlsplit(f"//{probe['address']}").hostname: probe for probe in probes if probe["transport"] == "rdma"}
     rails = read_rails(options.rdma_devices)

@@ -1,4 +1,4 @@
-"""What the kernel reports about this host: its RDMA ports, and the pages of a process."""
+"""Host information from the kernel: RDMA ports and process page sizes."""
 
 import re
 from collections import Counter
@@ -57,7 +57,7 @@ def read_addresses(port: Path) -> set[str]:
 
 
 def read_rails(devices: Path) -> list[Port]:
-    """Returns the active ports of the rate with the most bandwidth in total. Others serve management or storage."""
+    """Returns the active ports at the link rate with the most total bandwidth. Other ports serve management or storage."""
     ports = read_ports(devices)
     counts = Counter(port.bytes_per_second for port in ports)
     rail_rate = max(counts, key=lambda rate: rate * counts[rate], default=None)

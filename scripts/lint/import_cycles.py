@@ -1,10 +1,9 @@
-"""Detection of import cycles in a Rust crate or a Python package, for `style.py`.
+"""Import cycle detection for a Rust crate or a Python package, for `style.py`.
 
 The rule: modules with the same parent do not import each other, directly or through others. It holds at every depth.
 
-- A folder is one module. An import by a file in `a/` from a file in `b/` is an import of `b` by `a`.
-- An import counts for the module that defines the name. Importing the name from a parent that exports it again hides
-  nothing.
+- A directory is one module. An import by a file in `a/` from a file in `b/` is an import of `b` by `a`.
+- An import counts for the module that defines the name. Importing the name from a parent that re-exports it hides nothing.
 - A parent and its own children may import each other, because they are one unit: the parent defines a type, and
   children add `impl` blocks to it, which is how Rust divides a large type into files.
 
@@ -20,7 +19,7 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Module:
-    """The imports of one file. A path is a tuple of names that begins at the root of the crate or package."""
+    """One file's imports. A path is a tuple of names that starts at the crate or package root."""
 
     paths: list = field(default_factory=list)
     # The path of each name that other modules can import from this one although it is defined elsewhere.
@@ -74,11 +73,11 @@ def find_cycles(sources):
 
 
 def read_modules(sources):
-    """Returns a `Module` for each file and each folder of `sources`, by its path."""
+    """Returns a `Module` for each file and each directory in `sources`, keyed by path."""
     modules = defaultdict(Module)
     for file, text in sources.items():
         name = module_path(file)
-        # A folder is a module even if it has no file of its own.
+        # A directory is a module even if it has no file of its own.
         for length in range(len(name) + 1):
             modules.setdefault(name[:length], Module())
         if file.endswith(".rs"):
@@ -147,7 +146,7 @@ def reachable(start, imported):
     return reached
 
 
-# The slashes of a URL in a string do not begin a comment.
+# The slashes in a URL string do not start a comment.
 RUST_COMMENT = re.compile(r"(?<!:)//.*")
 RUST_USE = re.compile(r"\buse\s+([\w\s:{},*]+);")
 RUST_PATH = re.compile(r"\b\w+(?:::\w+)+")
@@ -220,7 +219,7 @@ PYTHON_PACKAGE = "hearth"
 
 
 def read_python(text, folder, module):
-    """Adds the imports of a Python file to `module`. `folder` is the path of the package that contains the file."""
+    """Adds a Python file's imports to `module`. `folder` is the path of the package that contains the file."""
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import):
             origin = []
@@ -240,7 +239,7 @@ def absolute_python_origin(node, folder):
     """Returns the full name of `x` in `from x import y`, as a list. A relative name starts at the package `folder`."""
     origin = []
     if node.level > 0:
-        # The first dot means the folder itself, and each further dot means its parent.
+        # The first dot means the directory itself, and each further dot goes up one level.
         levels_up = node.level - 1
         origin = [PYTHON_PACKAGE, *folder[: len(folder) - levels_up]]
     if node.module:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Checks the rules of style that clippy and ruff cannot check, in the files that git tracks.
+"""Checks the style rules that clippy and ruff cannot check, in the files that git tracks.
 
 Prints one line for each violation. The exit status is 1 if there are any.
 """
@@ -18,7 +18,7 @@ from import_cycles import find_cycles
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# The text of each file, by its path from the root of the repository.
+# Each file's text, keyed by its path from the repository root.
 Files = dict[str, str]
 
 SOURCE_EXTENSIONS = (".rs", ".c", ".h", ".proto", ".py", ".pyi", ".sh", ".js")
@@ -77,7 +77,7 @@ WORDS_EXEMPT = (
 
 @dataclass(frozen=True, order=True)
 class Violation:
-    """A place that breaks a rule. The message says how to correct it."""
+    """A rule violation. The message explains how to fix it."""
 
     path: str
     line: int
@@ -209,7 +209,7 @@ def duplicate_types(files: Files) -> Iterator[Violation]:
 
 
 def crowded_folders(files: Files) -> Iterator[Violation]:
-    """Finds folders with source files that have too many entries to be understood at a glance."""
+    """Finds source directories that have too many entries to be understood at a glance."""
     for folder, names in entries_by_folder(files).items():
         has_source_files = any(name.endswith(SOURCE_EXTENSIONS) for name in names)
         if has_source_files and len(names) > FOLDER_ENTRIES_MAX:
@@ -217,7 +217,7 @@ def crowded_folders(files: Files) -> Iterator[Violation]:
 
 
 def import_cycles(files: Files) -> Iterator[Violation]:
-    """Finds modules of a crate or of the Python package that import each other."""
+    """Finds modules in a crate or in the Python package that import each other."""
     sources_by_root = defaultdict(dict)
     for path, text in rust_without_tests(files).items():
         crate = crate_of(path, files)
@@ -253,7 +253,7 @@ def layer_folder(crate_path: str) -> str:
 
 
 def upward_dependencies(files: Files) -> Iterator[Violation]:
-    """Finds crates that depend on another folder of their layer or of a higher one. All tests may use `testkit`."""
+    """Finds crates that depend on another directory in their own layer or a higher one. All tests may use `testkit`."""
     layer_by_folder = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
     workspace = tomllib.loads(files["Cargo.toml"])["workspace"]
     if workspace["default-members"] != workspace["members"]:
@@ -307,9 +307,9 @@ def broken_links(files: Files) -> Iterator[Violation]:
 
 
 def missing_paths(files: Files) -> Iterator[Violation]:
-    """Finds paths in the code spans of Markdown files, such as `server/store/src/lib.rs`, that do not exist.
+    """Finds paths in Markdown code spans, such as `server/store/src/lib.rs`, that do not exist.
 
-    A path starts at the root of the repository, at the folder of the document, or at that folder's `src`.
+    A path is relative to the repository root, the document's directory, or that directory's `src`.
     """
     folders = entries_by_folder(files)
     existing = files.keys() | folders.keys()
@@ -365,7 +365,7 @@ def rust_without_tests(files: Files) -> Files:
 
 
 def crate_of(path: str, files: Files) -> str:
-    """Returns the closest folder above `path` that has the root of a crate, or an empty string."""
+    """Returns the closest directory above `path` that is a crate root, or an empty string."""
     folder = posixpath.dirname(path)
     while folder:
         if any(f"{folder}/{root}" in files for root in CRATE_ROOTS):
@@ -375,7 +375,7 @@ def crate_of(path: str, files: Files) -> str:
 
 
 def entries_by_folder(files: Files) -> dict[str, set[str]]:
-    """Returns the names of the files and folders in each folder. The root of the repository is the empty string."""
+    """Returns the file and subdirectory names in each directory. The repository root is the empty string."""
     entries = defaultdict(set)
     for path in files:
         entry = path

@@ -1,5 +1,5 @@
-//! Compiles the fabric's kernel for the CPU, and gives the shared library the name of the CUDA driver's library. Once it is
-//! loaded, the dynamic linker returns it for that name.
+//! Compiles the fabric's kernel for the CPU, and gives the shared library the CUDA driver library's name. Once it is loaded,
+//! the dynamic linker returns it for that name.
 
 fn main() {
     const KERNEL_ON_CPU: &str = "src/device/kernel_on_cpu.cpp";

@@ -23,7 +23,7 @@ SEQ_PUTS = SEQ_SEGMENTS + 1
 """Hearth's connector also stores the end of the prompt."""
 BLOCK_TOKENS = 32
 OMITTED_TOKENS = 8
-"""The stored end of a prompt leaves out at least this many tokens (docs/internals/snapshots.md)."""
+"""An end-of-prompt snapshot omits at least this many tokens (docs/internals/snapshots.md)."""
 VERIFY_OUTPUT = ("loaded 2048 tokens", "the answers are equal")
 
 

@@ -1,6 +1,6 @@
 """The demonstration and the benchmarks that need real vLLM engines. `python -m hearth_agents --help` lists them.
 
-Each command starts its own engines, store and router on this host, and stops them at its end.
+Each command starts its own engines, store and router on this host, and stops them when it exits.
 """
 
 import signal
@@ -21,7 +21,7 @@ def log(step: str) -> None:
 
 @contextmanager
 def time_limit(seconds: int) -> Iterator[None]:
-    """Interrupts a `with` block of the main thread with `RunError` after some seconds."""
+    """Interrupts a `with` block in the main thread with `RunError` after `seconds` seconds."""
 
     def interrupt(*_: object) -> None:
         raise RunError(f"no end within {seconds} s")

@@ -32,7 +32,7 @@ ENVIRONMENT = {
 
 
 def positive(kind: type) -> Callable[[str], float]:
-    """Returns a parser for numbers above zero."""
+    """Returns a parser for positive numbers."""
 
     def number(text: str) -> float:
         value = kind(text)
@@ -182,7 +182,7 @@ def main() -> None:
     try:
         prepare_environment()
         options.output.mkdir(parents=True, exist_ok=True)
-        # A folder that is not writable must not cost the results of a long run.
+        # An unwritable directory must not cost the results of a long run.
         TemporaryFile(dir=options.output).close()
         with TemporaryDirectory(prefix="hearth-model-") as folder:
             command = import_module(f"hearth_agents.commands.{options.command}")

@@ -26,7 +26,7 @@ CPU_ENVIRONMENT = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
     "VLLM_CPU_KVCACHE_SPACE": "1",
     "TOKENIZERS_PARALLELISM": "false",
-    # Gloo would otherwise look for the address of the machine's name, which a network namespace lacks.
+    # Gloo would otherwise look for the address of the machine's host name, which a network namespace does not have.
     "GLOO_SOCKET_IFNAME": "lo",
     "VLLM_HOST_IP": "127.0.0.1",
 }
@@ -45,7 +45,7 @@ TEMPLATE = """\
 
 @dataclass
 class Engine:
-    """An engine. It keeps its addresses over a restart, which applies changes of `deployment` and `options`."""
+    """An engine. It keeps its addresses across a restart, which applies changes to `deployment` and `options`."""
 
     name: str
     host: Host
@@ -70,7 +70,7 @@ class Engine:
 
     @property
     def replay(self) -> str:
-        """The address at which the engine repeats its KV events."""
+        """The address at which the engine replays its KV events."""
         return f"tcp://{self.host.address}:{self.replay_port}"
 
     @property
@@ -87,9 +87,9 @@ class Engine:
         return sum_metric(fetch(f"{self.url}/metrics"), f"vllm:{name}_total")
 
     def read_computed_tokens(self) -> Counter[str]:
-        """Returns the tokens that the model has computed, by vLLM's id of their request; none without a meter.
+        """Returns the tokens that the model has computed, keyed by vLLM request id; none without a meter.
 
-        They do not include the last token of an answer.
+        They do not include a response's last token.
         """
         tokens: Counter[str] = Counter()
         if self.meter_file.exists():
@@ -102,14 +102,16 @@ class Engine:
 
 @dataclass
 class EngineGroup:
-    """Engines with the same model and store, on the store's hosts in turn. With GPUs, each engine uses one of them."""
+    """Engines with the same model and store, assigned round-robin to the store's hosts. With GPUs, each engine uses one of
+    them.
+    """
 
     store: Store
     model: str
     cache_tokens: int
-    """Size of the KV cache of each engine."""
+    """KV cache size per engine."""
     context_tokens: int
-    """Longest prompt with its answer."""
+    """Maximum length of a prompt plus its output."""
     options: Sequence[str] = ()
     """Further options of `vllm serve`."""
     has_meters: bool = False
@@ -234,7 +236,7 @@ def write_tiny_model(folder: Path, seed: int = 0, kv_heads: int = 8) -> str:
         max_position_embeddings=32_768,
         bos_token_id=0,
         eos_token_id=1,
-        # With large weights an answer depends on the whole prompt, so a wrong block changes it.
+        # With large weights the output depends on the whole prompt, so a wrong block changes it.
         initializer_range=0.1,
     )
     LlamaForCausalLM(config).save_pretrained(folder)

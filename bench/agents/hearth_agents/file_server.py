@@ -1,4 +1,4 @@
-"""A file server, through which simulated hosts share a folder."""
+"""A file server, through which simulated hosts share a directory."""
 
 import socket
 from contextlib import ExitStack
@@ -14,10 +14,10 @@ SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
 
 
 def share_folder(cleanup: ExitStack, server: Host, hosts: list[Host]) -> None:
-    """Mounts a folder of the server's disk as the `shared_folder` of each host.
+    """Mounts a directory on the server's disk as each host's `shared_folder`.
 
-    The file system is SFTP without encryption, because it needs no support by the kernel beyond FUSE. The server has no
-    authentication, so all hosts must be those of a `Network`.
+    The file system is SFTP without encryption, because it needs no kernel support beyond FUSE. The server has no
+    authentication, so all hosts must belong to a `Network`.
     """
     if not SFTP_SERVER.exists():
         raise RunError("the program sftp-server is missing: install openssh-sftp-server")

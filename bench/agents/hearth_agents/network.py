@@ -27,14 +27,14 @@ BURST_BYTES = 256 << 10
 
 @dataclass(eq=False)
 class Host:
-    """A simulated host. Its sockets for shared memory are in the folder of `processes`, which no other host uses."""
+    """A simulated host. Its shared-memory sockets are in the `processes` directory, which no other host uses."""
 
     address: str
     processes: Processes
     disk: Path = field(init=False)
-    """The folder for the files of a store."""
+    """The directory for a store's files."""
     shared_folder: Path = field(init=False)
-    """The folder that has the same files on all hosts, for stores that share blocks through a file system."""
+    """The directory that has the same files on all hosts, for stores that share blocks through a file system."""
 
     def __post_init__(self) -> None:
         self.disk = self.processes.folder / "disk"
@@ -49,11 +49,11 @@ class Site:
     hosts: list[Host]
     """The hosts of the engines and the store."""
     clients: Host
-    """The host of this process, of routers, and of services that no fault affects."""
+    """The host for this process, for routers, and for services that no fault affects."""
 
 
 def create_loopback_site(cleanup: ExitStack, host_count: int) -> Site:
-    """Creates hosts that differ in their loopback address. `cleanup` ends their processes."""
+    """Creates hosts that differ in their loopback address. `cleanup` terminates their processes."""
     clients = Host("127.0.0.1", cleanup.enter_context(Processes()))
     hosts = [Host(f"127.0.0.{index + 1}", cleanup.enter_context(Processes())) for index in range(host_count)]
     return Site(hosts, clients)
@@ -62,14 +62,14 @@ def create_loopback_site(cleanup: ExitStack, host_count: int) -> Site:
 class Network:
     """Hosts in network namespaces, which a switch connects.
 
-    The clients have a link of their own to each host, so the switch carries only what the hosts send to each other.
+    The clients have a dedicated link to each host, so the switch carries only what the hosts send to each other.
     """
 
     def __init__(self, cleanup: ExitStack) -> None:
-        """Moves this thread into the namespace of the clients, until `cleanup` closes and removes the network.
+        """Moves this thread into the clients' namespace, until `cleanup` closes and removes the network.
 
         Raises:
-            RunError: The process is not root, or the kernel lacks a needed device.
+            RunError: The process is not root, or the kernel is missing a required device.
         """
         self._cleanup = cleanup
         self._hosts: list[Host] = []
@@ -98,7 +98,7 @@ class Network:
         return host
 
     def read_link_bytes(self) -> int:
-        """Returns the bytes that have passed the limited links, with the headers of their packets."""
+        """Returns the bytes that have crossed the rate-limited links, including packet headers."""
         total_bytes = 0
         for host in self._hosts:
             statistics = run_command(f"tc -n {host.processes.namespace} -s -j qdisc show dev {LINK_DEVICE}")

@@ -1,4 +1,4 @@
-"""The compared routers, which choose the engine of each request."""
+"""The compared routers, which choose the engine for each request."""
 
 import json
 import sys
@@ -35,7 +35,7 @@ class Router:
         """Returns when the router uses these engines, which are new or have restarted."""
 
     async def send(self, client: ClientSession, turn: Turn) -> Answer:
-        """Sends a request, and returns its answer."""
+        """Sends a request, and returns its response."""
         return await ask(client, self.url, turn.session, turn.request)
 
     def _start(self) -> None:
@@ -62,7 +62,7 @@ class StickyRouter(Router):
 
 
 class RoundRobinRouter(Router):
-    """The engines in turn, whatever the session. Clients call the engines directly."""
+    """Round robin over the engines, regardless of the session. Clients call the engines directly."""
 
     name = "round robin"
 
@@ -74,7 +74,7 @@ class RoundRobinRouter(Router):
 
 
 class HearthGateway(Router):
-    """Hearth's gateway with its defaults. Without a node of Hearth, it keeps each session on one engine."""
+    """Hearth's gateway with its defaults. Without a Hearth node, it keeps each session on one engine."""
 
     name = "Hearth's gateway"
 
@@ -89,7 +89,7 @@ class HearthGateway(Router):
             self._processes.wait_until("gateway", lambda: count_active(fetch(workers_url)) == engine_count)
 
     def read_metric(self, name: str) -> float:
-        """Returns the sum of the series that begin with `hearth_gateway_` and `name`."""
+        """Returns the sum of the series that start with `hearth_gateway_` and `name`."""
         return sum_metric(fetch(f"{self.url}/metrics"), f"hearth_gateway_{name}")
 
     def _start(self) -> None:
@@ -103,7 +103,7 @@ class HearthGateway(Router):
         self._processes.start("gateway", "hearth-gateway", *options)
 
     def _write_engines(self) -> None:
-        """Replaces the gateway's list of engines in one step, so that the gateway never reads a part of it."""
+        """Replaces the gateway's engine list atomically, so that the gateway never reads a partial list."""
         engines = [f"{engine.name}={engine.url}" for engine in self._group.engines]
         new_config = self._config.with_suffix(".new")
         new_config.write_text(f"engine = {json.dumps(engines)}")
@@ -111,7 +111,7 @@ class HearthGateway(Router):
 
 
 def count_active(workers: str) -> int:
-    """Returns the number of engines whose KV events a node receives, from its answer to `GET /workers`."""
+    """Returns the number of engines whose KV events a node receives, from its response to `GET /workers`."""
     return sum(worker["status"] == "active" for worker in json.loads(workers))
 
 
@@ -143,7 +143,7 @@ class SmgRouter(Router):
 
 
 class VllmRouter(Router):
-    """vllm-router with its policy `cache_aware`. It knows only the engines of its start."""
+    """vllm-router with its policy `cache_aware`. It knows only the engines that it was started with."""
 
     name = "vllm-router"
     # With the default threshold, all sessions with common instructions stay on one engine.

@@ -1,4 +1,4 @@
-"""Generated sessions of agents, their cost with an infinite cache, and the client that sends their requests."""
+"""Generated agent sessions, their cost with an infinite cache, and the client that sends their requests."""
 
 import json
 import math
@@ -23,27 +23,27 @@ KEEPALIVE_SECONDS = 2
 """The client closes an idle connection after this time, before vLLM does."""
 
 Tokenize = Callable[[list[dict[str, str]]], list[int]]
-"""A function that returns the tokens of the prompt for a list of messages."""
+"""A function that returns the prompt tokens for a list of messages."""
 
 
 class RefusedError(RunError):
-    """A server is overloaded, and invites the client to repeat its request."""
+    """A server is overloaded, and asks the client to retry."""
 
 
 @dataclass(frozen=True)
 class Turn:
-    """A request of a session."""
+    """One request in a session."""
 
     session: int
     tool_s: float
-    """Time between the previous answer and this request."""
+    """Time between the previous response and this request."""
     request: dict[str, Any]
     prompt: list[int]
 
 
 @dataclass(frozen=True)
 class Answer:
-    """An answer, and what it has cost."""
+    """A model response, and its cost."""
 
     text: str
     """The text, or the arguments of a tool call."""
@@ -54,7 +54,7 @@ class Answer:
 
 @dataclass(frozen=True)
 class SessionShape:
-    """Sessions with common instructions, whose prompts grow by an answer and a tool's output in each turn."""
+    """Sessions with common instructions, whose prompts grow by a response and a tool's output in each turn."""
 
     turns: int
     instruction_tokens: int
@@ -67,7 +67,7 @@ class SessionShape:
     """Further tokens in the first message of each session."""
 
     def generate(self, session: int, tokenize: Tokenize) -> list[Turn]:
-        """Returns the turns of a session. Its earlier answers are generated too, so all runs send the same prompts."""
+        """Returns a session's turns. Its earlier responses are generated too, so all runs send the same prompts."""
         random = Random(session)
         instructions = random_text(Random("instructions"), self.instruction_tokens)
         messages = [{"role": "system", "content": instructions}]
@@ -93,7 +93,7 @@ class InfiniteCacheCost(NamedTuple):
 
 
 def load_tokenizer(model: str) -> Tokenize:
-    """Returns a function that applies the chat template and the tokenizer of a model."""
+    """Returns a function that applies a model's chat template and tokenizer."""
     from transformers import AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(model)
@@ -134,7 +134,7 @@ def percentile(values: Sequence[float], percent: int) -> float:
 
 
 def open_client() -> ClientSession:
-    """Returns a client without a limit of connections."""
+    """Returns a client with no connection limit."""
     connector = TCPConnector(limit=0, keepalive_timeout=KEEPALIVE_SECONDS)
     return ClientSession(connector=connector, timeout=ClientTimeout(ANSWER_SECONDS_MAX))
 
@@ -149,7 +149,7 @@ async def ask(
     """Streams a chat completion.
 
     Raises:
-        RunError: The server has refused the request, or its answer is incomplete.
+        RunError: The server has refused the request, or its response is incomplete.
     """
     body = {"model": MODEL_NAME, "temperature": 0, "stream": True, "stream_options": {"include_usage": True}} | request
     headers = {"x-session-id": f"agent-{session}"}
@@ -175,7 +175,7 @@ async def ask(
                     if on_first_token:
                         await on_first_token()
 
-    # The last event of a complete answer has the usage.
+    # The last event in a complete response has the usage.
     usage = event.get("usage")
     if not usage:
         raise RunError(f"the answer of {url} is incomplete; its last event is {event}")
@@ -186,7 +186,7 @@ async def ask(
 
 
 def text_of(delta: dict[str, Any]) -> str:
-    """Returns the text in a piece of a streamed answer, or else the arguments of its tool calls."""
+    """Returns the text in a streamed response chunk, or else its tool call arguments."""
     if delta.get("content"):
         return delta["content"]
     calls = delta.get("tool_calls") or ()

@@ -1,4 +1,4 @@
-//! Comparison of several systems in turns, so that other load on the machine affects all of them.
+//! Interleaved comparison of several systems, so that other load on the machine affects all of them.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub(super) struct TransferPlan {
     pub(super) rounds: usize,
     /// Batches that are stored. Every round gets all of them, and puts as many new ones.
     pub(super) stored_batches: usize,
-    /// Number of gets and of puts of one block each, whose latency is measured.
+    /// Number of single-block gets and puts whose latency is measured.
     pub(super) single_transfers: usize,
     pub(super) block_bytes: usize,
 }
@@ -29,7 +29,7 @@ pub(super) struct TransferPlan {
 /// Results of one system for one block size.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct SideResult {
-    /// Median latency of the lookup of a batch.
+    /// Median batch lookup latency.
     pub(super) lookup_us: f64,
     pub(super) get: TransferResult,
     pub(super) put: TransferResult,
@@ -40,9 +40,9 @@ pub(super) struct SideResult {
 pub(super) struct TransferResult {
     /// Median of the rounds.
     pub(super) gb_per_s: f64,
-    /// Gigabytes per second of CPU time, of client and server together.
+    /// Gigabytes per CPU second, for client and server together.
     pub(super) gb_per_cpu_s: f64,
-    /// Median latency of the transfer of one block.
+    /// Median single-block transfer latency.
     pub(super) single_us: f64,
 }
 
@@ -72,7 +72,7 @@ impl TransferPlan {
 }
 
 impl DirectionSamples {
-    /// Adds one round: the client's sample of each batch, and the CPU seconds of the server.
+    /// Adds one round: the client's sample for each batch, and the server's CPU seconds.
     fn add_round(&mut self, batches: &[TransferSample], server_cpu_s: f64) {
         let bytes: f64 = batches.iter().map(|batch| batch.bytes as f64).sum();
         let seconds: f64 = batches.iter().map(|batch| batch.elapsed.as_secs_f64()).sum();

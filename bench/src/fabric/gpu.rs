@@ -1,6 +1,6 @@
-//! Rates and CPU times of every path between a node and the pages of an engine's cache on a GPU.
+//! Throughput and CPU time for every path between a node and an engine's GPU cache pages.
 //!
-//! A *round* saves [`SEGMENTS`] segments, loads them again, and verifies their bytes. The rate of a path is compared with
+//! A *round* saves [`SEGMENTS`] segments, loads them again, and verifies their bytes. A path's rate is compared with
 //! `cudaMemcpy` or a bare RDMA write. Its CPU time is compared with that of the *portable path*, which transfers blocks
 //! between the node and buffers in host memory.
 //!
@@ -28,19 +28,19 @@ use super::transports::TestBlocks;
 use super::{FabricResults, RATE_GOAL};
 use crate::measure::{Stopwatch, TransferSample, percentile};
 
-/// A segment of one rank of Llama-70B: 80 layers with 16 pages of 8 KiB.
+/// One rank's segment for Llama-70B: 80 layers with 16 pages of 8 KiB.
 const LAYERS: usize = 80;
 const SEGMENT_PAGES: usize = 16;
 const PAGE_BYTES: usize = 8 << 10;
 const SEGMENT_BYTES: usize = LAYERS * SEGMENT_PAGES * PAGE_BYTES;
-/// Segments of one round. They exceed the caches of the processor, and fit into the ring for RDMA.
+/// Segments per round. They exceed the CPU caches, and fit in the RDMA ring.
 const SEGMENTS: usize = 12;
 const ROUND_BYTES: usize = SEGMENTS * SEGMENT_BYTES;
-/// Timeout of a connection, and of all transfers of one round. It only ends a benchmark that hangs.
+/// Timeout for a connection, and for all transfers in one round. It only stops a benchmark that hangs.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Goal for the CPU time of local loads, relative to that of `memcpy`.
+/// CPU time goal for local loads, relative to `memcpy`.
 const LOAD_CPU_GOAL: f64 = 1.25;
-/// Goal for the CPU time of local saves, as a share of that of the portable path.
+/// CPU time goal for local saves, relative to the portable path.
 const SAVE_CPU_GOAL: f64 = 0.5;
 
 #[derive(Debug, Args)]
@@ -102,11 +102,11 @@ struct PathSamples {
     memcpy: Vec<TransferSample>,
 }
 
-/// Measures every path between a node and the GPU that `args` selects, and adds the figures and the number of wrong
+/// Measures every path between a node and the GPU that `args` selects, and adds the measurements and the number of wrong
 /// blocks to `results`.
 ///
-/// A path that this host lacks is not an error. It gets a figure without a value, which states the reason. If the GPU
-/// cannot be opened, one such figure stands for all paths.
+/// A path that this host does not have is not an error. It gets a result without a value, which states the reason. If the GPU
+/// cannot be opened, one such result stands for all paths.
 pub(super) async fn measure(
     args: &GpuArgs,
     rounds: usize,
@@ -145,7 +145,7 @@ pub(super) async fn measure(
     Ok(())
 }
 
-/// Returns a figure without a value, which reports why a path was not measured.
+/// Returns a result without a value, which reports why a path was not measured.
 fn absent_path_figure(path: &str, reason: &str) -> Figure {
     Figure::new(format!("gpu, {path}"), "GB/s", None).with_absent_peer(path, reason)
 }
@@ -179,8 +179,8 @@ impl GpuBench {
         Ok(Self { gpu, memory, cache, segments, cluster, fake_cuda, host_buffers, wrong_blocks: 0 })
     }
 
-    /// Connects to the node with the transport that `path` uses. Fails if this host lacks the path, and the caller then
-    /// reports the error as the reason why the path was not measured.
+    /// Connects to the node with the transport that `path` uses. Fails if this host does not have the path, and the caller
+    /// then reports the error as the reason why the path was not measured.
     async fn connect(&self, path: GpuPath, rdma_address: Option<SocketAddr>) -> anyhow::Result<Connection> {
         let options = ConnectionOptions { memory: self.memory.clone(), ..ConnectionOptions::default() };
         let address = format!("127.0.0.1:{}", self.cluster.nodes[0].data_port);
@@ -205,8 +205,8 @@ impl GpuBench {
         Ok(connection)
     }
 
-    /// Measures loads and saves through `path`, and returns their figures. Each round also measures the baselines with
-    /// which the path is compared: its physical limit, the portable path and `memcpy`.
+    /// Measures loads and saves through `path`, and returns their results. Each round also measures the baselines with which
+    /// the path is compared: its physical limit, the portable path and `memcpy`.
     async fn measure_path(
         &mut self,
         path: GpuPath,
@@ -414,8 +414,7 @@ impl GpuBench {
 }
 
 impl PathSamples {
-    /// Returns a figure with the median rate of the path, compared with the rate of its physical limit. Only loads have a
-    /// goal, and those through TCP have none.
+    /// Returns the path's median rate, compared with its physical limit. Only loads have a goal, except those over TCP.
     fn rate_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
         let limit_rate = median_gb_per_s(&self.limit);
         let memcpy_rate = median_gb_per_s(&self.memcpy);
@@ -436,8 +435,8 @@ impl PathSamples {
         figure
     }
 
-    /// Returns a figure with the median CPU time of the path. A load through shared memory is compared with `memcpy`, and
-    /// every other transfer with the portable path.
+    /// Returns the path's median CPU time. A load through shared memory is compared with `memcpy`, and every other transfer
+    /// with the portable path.
     fn cpu_figure(&self, path: GpuPath, direction: GpuDirection) -> Figure {
         let figure =
             Figure::new(figure_name(path, direction), "CPU ms per GB", median_cpu_ms_per_gb(&self.direct));
@@ -496,7 +495,7 @@ async fn save_from_host(
     wait_for_puts(puts).await
 }
 
-/// Waits until the node has answered all `puts`, each of which has one segment. Fails if a segment was not stored.
+/// Waits until the node has responded to all `puts`, each of which has one segment. Fails if a segment was not stored.
 async fn wait_for_puts(puts: Vec<PutStream>) -> anyhow::Result<()> {
     for mut put in puts {
         let answer = put.next().await.context("no answer")?;
@@ -539,10 +538,10 @@ async fn measure_bare_rdma(node_address: SocketAddr) -> anyhow::Result<LoadAndSa
     Ok(LoadAndSave { load: sample, save: sample })
 }
 
-/// Divides `cache` into [`SEGMENTS`] segments, and returns the list of pages of each segment.
+/// Divides `cache` into [`SEGMENTS`] segments, and returns each segment's page list.
 ///
-/// The layers follow each other in `cache`. Within a layer, the segments take turns page by page, so that no two pages of
-/// a segment are adjacent.
+/// The layers follow each other in `cache`. Within a layer, the segments are interleaved page by page, so that no two pages
+/// of a segment are adjacent.
 fn lay_out_segments(cache: &DeviceMemory) -> anyhow::Result<Vec<ScatterList>> {
     let layer_bytes = ROUND_BYTES / LAYERS;
     let mut runs = Vec::new();

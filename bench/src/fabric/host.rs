@@ -1,6 +1,6 @@
 //! The paths between a full node and buffers in host memory, as a user of the Rust client reaches them.
 //!
-//! The limit of shared memory is `memcpy` by one thread. The limit of TCP is a bare stream between two processes, with
+//! The limit for shared memory is a single-threaded `memcpy`. The limit for TCP is a bare stream between two processes, with
 //! TLS if the path has it.
 
 use hearth_client::{Client, ClientConfig, RdmaDevices, TransportKind};
@@ -49,7 +49,7 @@ struct Servers {
     tls_peer: TcpPeer,
 }
 
-/// Measures all `paths` and their limits in turns, once for each plan.
+/// Measures all `paths` and their limits in alternation, once for each plan.
 pub(super) async fn measure(
     paths: &[HostPath],
     plans: &[TransferPlan],

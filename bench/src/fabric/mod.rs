@@ -1,6 +1,7 @@
 //! `fabric`: lookups, gets and puts between a node and an engine, compared with physical limits.
 //!
-//! All systems transfer the same number of blocks, from one working set into reused buffers, and take turns within one run.
+//! All systems transfer the same number of blocks, from one working set into reused buffers, and are interleaved within one
+//! run.
 
 mod compare;
 mod gpu;

@@ -1,4 +1,4 @@
-//! Measurement of transfer rates, processor time and memory, and percentiles of the results.
+//! Measurement of transfer rates, CPU time and memory, and result percentiles.
 
 mod process;
 pub(crate) mod workloads;
@@ -47,8 +47,7 @@ impl Stopwatch {
     }
 }
 
-/// Returns the processor time of all threads of this process in user and kernel mode, including io_uring
-/// workers of the kernel.
+/// Returns the user and kernel CPU time for all this process's threads, including the kernel's io_uring workers.
 fn cpu_time() -> Duration {
     let now = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec.try_into().unwrap_or(0), now.tv_nsec.try_into().unwrap_or(0))

@@ -1,4 +1,4 @@
-//! Processor time and memory of other processes, from `/proc`.
+//! Other processes' CPU time and memory usage, from `/proc`.
 
 use anyhow::{Context, bail};
 
@@ -8,7 +8,7 @@ pub(crate) fn process_cpu_s(id: u32) -> anyhow::Result<f64> {
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Returns the processor time of a process in clock ticks of the kernel.
+/// Returns a process's CPU time in kernel clock ticks.
 fn process_cpu_ticks(id: u32) -> anyhow::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{id}/stat"))?;
     parse_cpu_ticks(&stat)

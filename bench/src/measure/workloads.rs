@@ -1,4 +1,4 @@
-//! Workloads of benchmarks: traces, or generated sessions of coding agents.
+//! Benchmark workloads: traces, or generated coding-agent sessions.
 
 use std::path::PathBuf;
 

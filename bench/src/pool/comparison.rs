@@ -1,6 +1,6 @@
-//! The figures of a scenario: its hit rates beside those of one node, and the cost of its puts.
+//! A scenario's results: its hit rates compared with a single node's, and the cost of its puts.
 //!
-//! Simulated and real nodes return the same counts, so the same code computes the figures of both.
+//! Simulated and real nodes return the same counts, so the same code computes the results for both.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -47,8 +47,8 @@ impl PoolComparison {
         Self { kind, reference_kind, references: HashMap::new() }
     }
 
-    /// Runs the scenario of `plan` on simulated or real nodes, and returns its figures. Every run of a scenario has the
-    /// same figures in the same order, because [`summarize_runs`] matches them by position.
+    /// Runs the scenario of `plan` on simulated or real nodes, and returns its results. Every run of a scenario has the same
+    /// metrics in the same order, because [`summarize_runs`] matches them by position.
     pub(super) async fn measure(&mut self, plan: &ScenarioPlan) -> anyhow::Result<Vec<Figure>> {
         let mut figures = Vec::new();
         match self.kind {
@@ -78,8 +78,8 @@ impl PoolComparison {
         Ok(figures)
     }
 
-    /// Returns a figure for each measured window of `plan`. It compares the cluster's hit rate in `outcomes` with that of
-    /// a single node, which has the capacity that is available to the cluster during the window.
+    /// Returns a result for each measured window in `plan`. It compares the cluster's hit rate in `outcomes` with that of a
+    /// single node, which has the capacity that is available to the cluster during the window.
     async fn compare_windows(
         &mut self,
         plan: &ScenarioPlan,
@@ -161,8 +161,8 @@ impl PoolComparison {
     }
 }
 
-/// Combines the figures of several runs into those of the report: the mean of each figure and, if the figure has a goal,
-/// also its worst run. All runs must have the same figures in the same order.
+/// Combines several runs' results for the report: each metric's mean and, if the metric has a goal, its worst run. All runs
+/// must have the same metrics in the same order.
 pub(super) fn summarize_runs(runs: &[Vec<Figure>]) -> Vec<Figure> {
     let mut summary = Vec::new();
     for (position, first) in runs[0].iter().enumerate() {
@@ -180,7 +180,7 @@ pub(super) fn summarize_runs(runs: &[Vec<Figure>]) -> Vec<Figure> {
     summary
 }
 
-/// Returns a figure with the mean value and the mean peer value of `samples`, which are the same figure from each run.
+/// Returns the mean value and the mean peer value over `samples`, which are the same metric from each run.
 fn mean_figure(samples: &[&Figure]) -> Figure {
     let first = samples[0];
     let ours = mean(samples.iter().map(|sample| sample.ours));
@@ -195,7 +195,7 @@ fn mean_figure(samples: &[&Figure]) -> Figure {
     figure
 }
 
-/// Returns a score by which the runs of a figure with a goal are ordered: the higher the score, the worse the run.
+/// Returns a score that orders the runs for a metric with a goal: the higher the score, the worse the run.
 fn shortfall(figure: &Figure) -> f64 {
     let ours = figure.ours.unwrap_or(0.0);
     match figure.goal {
@@ -222,12 +222,11 @@ async fn simulate(scenario: Scenario) -> anyhow::Result<SimulationReport> {
     result.map_err(|violation| anyhow!("the simulation with seed {seed} violated an invariant: {violation}"))
 }
 
-/// Returns the figures that need a cluster without events: the hit rate compared with an ideal cache, the shares of
-/// orphans and of local hits, and the disk writes, moves and overflow per put. Returns no figures if the scenario has
-/// events.
+/// Returns the results that need a cluster without events: the hit rate compared with an ideal cache, the shares of orphans
+/// and of local hits, and the disk writes, moves and overflow per put. Returns no results if the scenario has events.
 ///
-/// An *orphan* is a stored block behind a missing one in its chain. *Overflow* is the new blocks that were put on another
-/// node than the engine's own.
+/// An *orphan* is a stored block behind a missing one in its chain. *Overflow* is the new blocks that were put on a node
+/// other than the engine's local node.
 fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport, written_per_put_byte: f64) -> Vec<Figure> {
     let scenario = &plan.scenario;
     let window = &plan.steady;
@@ -260,8 +259,8 @@ fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport, written_per_pu
     ]
 }
 
-/// Returns the figures that only real nodes have: the hits that only memory could serve, the duration of the run, and
-/// with a write budget the share of it that the busiest node has used.
+/// Returns the results that only real nodes have: the hits that only memory could serve, the duration of the run, and with a
+/// write budget the share of it that the busiest node has used.
 fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
     let scenario = &plan.scenario;
     let name = &plan.steady.name;
@@ -270,7 +269,7 @@ fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
     let requested_blocks = add_outcomes(&report.counts.requests, full_cache).requested_blocks;
     let planned_s = scenario.request_interval.as_secs_f64() * scenario.requests.len() as f64;
     let mut figures = vec![
-        // The disks are the capacity of the cluster. Memory can raise the hit rate by about this figure.
+        // The disks determine the cluster's capacity. Memory can raise the hit rate by about this amount.
         Figure::new(
             format!("{name}: found only in memory"),
             "%",
@@ -288,7 +287,7 @@ fn real_figures(plan: &ScenarioPlan, report: &NodesReport) -> Vec<Figure> {
 }
 
 /// Checks how well the simulation predicts real nodes: simulates the scenario of `plan`, whose outcomes on real nodes are
-/// `real`. Returns a figure with both hit rates, and one with their difference.
+/// `real`. Returns a result with both hit rates, and one with their difference.
 async fn prediction_figures(plan: &ScenarioPlan, real: &[RequestOutcome]) -> anyhow::Result<[Figure; 2]> {
     let window = &plan.steady;
     let simulated = simulate(plan.scenario.clone()).await?;
@@ -301,7 +300,7 @@ async fn prediction_figures(plan: &ScenarioPlan, real: &[RequestOutcome]) -> any
     ])
 }
 
-/// Returns the hit rate of a window as a figure.
+/// Returns a window's hit rate as a report entry.
 fn hit_rate(window: &MeasuredWindow, outcomes: &[RequestOutcome]) -> Figure {
     Figure::new(format!("{}: hit rate", window.name), "%", hit_percent(window, outcomes))
 }

@@ -35,7 +35,7 @@ use self::plan::{NODE_COUNT, NodeSize, PoolScenario, RunShape, ScenarioPlan};
 use self::sessions::PoolWorkload;
 use crate::{ReportArgs, Verdict};
 
-/// Number of runs of each scenario without `--runs` and `--quick`.
+/// Runs per scenario without `--runs` and `--quick`.
 const RUNS_DEFAULT: u16 = 5;
 
 #[derive(Debug, Args)]
@@ -127,7 +127,7 @@ impl PoolArgs {
     }
 
     /// Runs each selected scenario on nodes of `kind`, once for each run's seed, and compares it with a single node of
-    /// `reference_kind`. Returns the mean of each figure over the runs, and the worst run of those with a goal.
+    /// `reference_kind`. Returns each metric's mean over the runs, and the worst run for metrics with a goal.
     async fn measure_hit_rates(
         &self,
         kind: NodeKind,
@@ -176,7 +176,7 @@ impl PoolArgs {
     }
 }
 
-/// Prints a figure of one run to standard error, because the report has only the mean and the worst run.
+/// Prints one run's result to standard error, because the report has only the mean and the worst run.
 fn print_progress(figure: &Figure) {
     let Some(ours) = figure.ours else { return };
     match (&figure.peer_name, figure.peer) {

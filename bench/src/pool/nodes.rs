@@ -129,7 +129,7 @@ pub(super) async fn replay(
         if let Some(budget_bytes) = write_budget_bytes {
             let allowed_bytes =
                 allowed_write_bytes(budget_bytes, store.nvme_capacity_bytes, started.elapsed());
-            // The last write may begin while only a part of its size is left in the budget.
+            // The last write may start while only a part of its size is left in the budget.
             let share = store.nvme_written_bytes as f64 / (allowed_bytes + record_bytes(scenario) as f64);
             let largest_share = report.used_budget_share.unwrap_or(0.0);
             report.used_budget_share = Some(share.max(largest_share));

@@ -1,8 +1,7 @@
-//! The scenarios of the pool's benchmark: the nodes, their requests and events, and the requests that are measured.
+//! Pool benchmark scenarios: the nodes, their requests and events, and the requests that are measured.
 //!
-//! A plan is the same for simulated and for real nodes. Its length, its rates and the times of its events follow from an
-//! ideal LRU cache with the capacity of the cluster. The *eviction age* is the time after which that cache evicts an unused
-//! block.
+//! A plan is the same for simulated and for real nodes. Its length, its rates and its event times follow from an ideal LRU
+//! cache with the cluster's capacity. The *eviction age* is the time after which that cache evicts an unused block.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -28,9 +27,9 @@ const EXTRA_TURNOVER: f64 = 0.1;
 const UNEVEN_SESSIONS: [usize; NODE_COUNT] = [21, 17, 13, 9];
 /// Rate of a simulated link, which is about that of loopback.
 const LINK_BYTES_PER_SECOND: u64 = 1_250_000_000;
-/// Goal for a cluster without events: maximum points of the hit rate below that of one node.
+/// Goal for a cluster without events: how many points its hit rate may be below a single node's.
 const STEADY_LOSS_POINTS_MAX: f64 = 1.5;
-/// Goal for the measured window after an event: maximum points of the hit rate below that of one node.
+/// Goal for the measured window after an event: how many points the hit rate may be below a single node's.
 const EVENT_LOSS_POINTS_MAX: f64 = 3.0;
 /// The write budgets of all nodes together are this share of the rate of puts.
 pub(super) const BUDGET_SHARE: f64 = 1.0 / 3.0;
@@ -108,7 +107,7 @@ pub(super) struct MeasuredWindow {
     pub(super) requests: Range<usize>,
     /// The capacity that is available, which the single node gets.
     pub(super) reference_blocks: usize,
-    /// Goal: maximum points of the hit rate below that of the single node.
+    /// Goal: how many points the hit rate may be below the single node's.
     pub(super) loss_points_max: Option<f64>,
 }
 

@@ -1,4 +1,4 @@
-//! Rates of reads from real nodes. Each node has its own network namespace, and the rate of its link is limited.
+//! Read throughput from real nodes. Each node has its own network namespace, and a rate-limited link.
 //!
 //! The clients run outside these namespaces and use TCP, so every byte that they read passes a limited link.
 
@@ -19,7 +19,7 @@ use crate::measure::percentile;
 const READ_LINK_BYTES_PER_SECOND: u64 = 25_000_000;
 const READ_BLOCK_BYTES: usize = 128 << 10;
 const READ_CHAIN_BLOCKS: usize = 32;
-/// Time that the cluster has to adapt to a slow link before reads are measured. The names of the figures state it.
+/// Time that the cluster has to adapt to a slow link before reads are measured. The metric names include it.
 const ADAPTATION: Duration = Duration::from_secs(5);
 /// Time that the cluster has to copy a popular chain before reads are measured.
 const POPULAR_ADAPTATION: Duration = ADAPTATION.saturating_mul(3);
@@ -97,7 +97,7 @@ impl LimitedCluster {
         self.cluster.committed_blocks(0).await.is_ok_and(|blocks| blocks == READ_CHAIN_BLOCKS as u64)
     }
 
-    /// Returns the number of nodes that have the whole chain on their disks, or 0 if a node does not answer.
+    /// Returns the number of nodes that have the whole chain on their disks, or 0 if a node does not respond.
     async fn count_replicas(&self) -> usize {
         let Ok(statuses) = self.statuses().await else { return 0 };
         let stores = statuses.into_iter().map(|status| status.store.unwrap_or_default());
@@ -163,8 +163,8 @@ async fn read_concurrently(readers: &[Client], chain: &Chain, duration: Duration
     Ok(complete_reads)
 }
 
-/// Measures the p99 of reads of a chain with three replicas: with equal links, while the link of one replica has 1% of
-/// its rate, and after that limit is removed. Also checks that the cluster reports the slow node.
+/// Measures p99 read latency for a chain with three replicas: with equal links, while one replica's link has 1% of its rate,
+/// and after that limit is removed. Also checks that the cluster reports the slow node.
 pub(super) async fn measure_slow_replica() -> anyhow::Result<Vec<Figure>> {
     let slow_node = 2;
     let mut nodes = LimitedCluster::start(3, CacheMode::Pooled).await?;

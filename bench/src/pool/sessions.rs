@@ -1,4 +1,4 @@
-//! The requests of the pool's benchmark, in their order and without times: generated sessions, or those of a trace.
+//! The pool benchmark's requests, ordered but without times: generated sessions, or sessions from a trace.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use rand_chacha::ChaCha8Rng;
 
 use super::trace::BlockTrace;
 
-/// Tokens of a block of a trace. Long blocks keep the number of transfers low.
+/// Tokens per block for traces. Long blocks keep the number of transfers low.
 const TRACE_BLOCK_TOKENS: u32 = 1_024;
-/// The sizes of the blocks of three models, as multiples of their mean.
+/// Three models' block sizes, as multiples of their mean.
 const MIXED_SIZES: [f64; 3] = [0.25, 0.75, 2.0];
 
 // A generated session is short, so that a run needs few transfers. It has 7.8 blocks on average at its end.
@@ -38,14 +38,14 @@ const TURNOVER_REQUESTS_PER_CACHED_SESSION: f64 = 16.0;
 /// Interleaved sessions, whose chains grow.
 pub(super) struct PoolWorkload {
     pub(super) requests: Vec<SessionTurn>,
-    /// Mean number of different blocks of a session, rounded up.
+    /// Mean distinct blocks per session, rounded up.
     pub(super) session_blocks: usize,
 }
 
 /// One request of a session.
 pub(super) struct SessionTurn {
     pub(super) session: usize,
-    /// The numbers of the blocks of its chain.
+    /// The block numbers in the request's chain.
     pub(super) blocks: Vec<u32>,
 }
 

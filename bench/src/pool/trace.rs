@@ -116,7 +116,7 @@ impl BlockTrace {
         trace
     }
 
-    /// Returns the number of different blocks.
+    /// Returns the number of distinct blocks.
     pub(super) fn block_count(&self) -> usize {
         self.parents.len().saturating_sub(1)
     }

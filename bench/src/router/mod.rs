@@ -1,4 +1,4 @@
-//! Benchmarks of the router: its prefix index, and a simulated fleet.
+//! Router benchmarks: the prefix index, and a simulated fleet.
 
 pub(crate) mod index;
 pub(crate) mod simulation;

@@ -208,7 +208,7 @@ pub(crate) async fn read_back(
     Ok(all)
 }
 
-/// Returns the path and the size of the slab in `dir`, the folder of a store. The slab is the largest file there.
+/// Returns the slab's path and size in the store directory `dir`. The slab is the largest file there.
 pub(crate) fn find_slab(dir: &Path) -> anyhow::Result<(PathBuf, u64)> {
     let mut largest = None;
     for entry in std::fs::read_dir(dir)? {

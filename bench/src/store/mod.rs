@@ -1,4 +1,4 @@
-//! `store`: the NVMe tier of one node, compared with fio.
+//! `store`: one node's NVMe tier, compared with fio.
 
 mod blocks;
 mod device;
@@ -29,7 +29,7 @@ const QUICK_ROUND_TIME: Duration = Duration::from_millis(300);
 
 #[derive(Args, Debug)]
 pub(crate) struct StoreArgs {
-    /// Folder for temporary data on the measured disk [default: the system's].
+    /// Directory for temporary data on the measured disk [default: the system's].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Maximum disk usage of Hearth and fio together; at most 1GiB with --quick.
@@ -99,7 +99,7 @@ impl StoreArgs {
     }
 }
 
-/// Returns the figures of one case: throughput with its goal, and processor time.
+/// Returns one case's results: throughput with its goal, and CPU time.
 fn case_figures(case: &DeviceCase, fio: &Result<Fio, String>) -> Vec<Figure> {
     let goal = match case.operation {
         DeviceOperation::Get => GET_GOAL,
@@ -111,8 +111,8 @@ fn case_figures(case: &DeviceCase, fio: &Result<Fio, String>) -> Vec<Figure> {
     vec![speed.with_goal(Goal::RatioAtLeast(goal)), processor]
 }
 
-/// Returns a figure with the `rate` of Hearth and of fio, from the round in which the ratio of the two is the median.
-/// Without fio, the figure has the rate of Hearth's first round.
+/// Returns Hearth's and fio's `rate` from the round with the median ratio between them. Without fio, returns the rate from
+/// Hearth's first round.
 fn compare_with_fio(
     name: String,
     unit: &str,

@@ -1,7 +1,7 @@
 //! The history of an autoscaler's day: every host of a cluster is replaced under load, the oldest first (INV-RECOVER).
 //!
-//! The hosts end by SIGTERM and by a crash in turn. The very first host is only switched off. It returns after the cluster
-//! has removed it, when none of the nodes that it knows is left.
+//! Hosts are terminated alternately by SIGTERM and by a crash. The very first host is only switched off. It returns after the
+//! cluster has removed it, when none of the nodes that it knows is left.
 
 use hearth_proto::v1::NodeState;
 use hearth_proto::{GroupId, NodeId};
@@ -16,7 +16,7 @@ use crate::world::rng::Rng;
 
 /// Number of hosts that are replaced.
 const HOST_COUNT: usize = 7;
-/// Virtual time from the end of one host to the end of the next.
+/// Virtual time between two host terminations.
 const REPLACEMENT_INTERVAL_MS: u64 = 20_000;
 /// The value of `--remove-down-after-s`, in milliseconds. It is so long that no removal takes the vote of a replaced host.
 const REMOVE_DOWN_AFTER_MS: u64 = 90_000;
@@ -111,7 +111,7 @@ impl<'a, 'b> AutoscalerDay<'a, 'b> {
         Ok(())
     }
 
-    /// Ends a host, and starts one with another name and an empty disk in its place.
+    /// Terminates a host, and starts one with another name and an empty disk in its place.
     fn replace(&mut self, machine: &Machine) {
         self.world.record_event(&format!("{} is replaced", machine.name));
         self.sim.crash(&*machine.name);

@@ -1,7 +1,8 @@
 //! Histories of two clusters that exchange hosts, names and addresses (INV-MEMBER).
 //!
 //! Both clusters keep their first seeds, and so do their clients, so more and more of these addresses lead to the wrong
-//! cluster. Neither cluster may stop, lose a member or gain one of the other's, and no call of a client may cross.
+//! cluster. Neither cluster may stop, lose a member or gain one of the other's, and no client call may reach the other
+//! cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -286,7 +287,7 @@ impl<'a> Exchange<'a, '_> {
         &self.world.machines[machines[position]]
     }
 
-    /// Stops a machine at once. Its disk keeps all writes, also those that are not synced.
+    /// Stops a machine immediately. Its disk keeps all writes, also those that are not synced.
     fn crash(&mut self, machine: &Machine) {
         self.sim.crash(&*machine.name);
         machine.crash_keeping_writes();

@@ -118,7 +118,7 @@ impl Faults {
         }
     }
 
-    /// Restarts with a new identity each node that has stopped because its data folder is outdated or damaged.
+    /// Restarts with a new identity each node that has stopped because its data directory is outdated or damaged.
     pub(crate) fn restart_leavers(sim: &mut Sim<'_>, world: &World) {
         for machine in world.machines.iter().filter(|machine| machine.has_left()) {
             sim.crash(&*machine.name);
@@ -253,7 +253,7 @@ impl Faults {
         }
     }
 
-    /// Crashes a machine until `end_ms`, and gives it an older copy of its data folder, or an empty disk if it has no
+    /// Crashes a machine until `end_ms`, and gives it an older copy of its data directory, or an empty disk if it has no
     /// suitable copy. Call it only while all nodes are ready, because an operator would wait for that too.
     fn replace_disk(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         self.crash(sim, world, rng, machine, end_ms);
@@ -294,11 +294,11 @@ impl Faults {
         self.active.push(ActiveFault { fault: Fault::Down { machine }, end_ms });
     }
 
-    /// Crashes a machine until `end_ms`. While the machine is down, sometimes copies its data folder for a later
+    /// Crashes a machine until `end_ms`. While the machine is down, sometimes copies its data directory for a later
     /// [`Self::replace_disk`], or changes its port.
     fn take_down(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, end_ms: u64) {
         let crashed = &world.machines[machine];
-        // A folder is copied only if it names other voters, which a copy from before the others joined would not.
+        // A data directory is copied only if it names other voters, which a copy from before the others joined would not.
         let groups = observe_groups(crashed);
         let knows_other_voters = !groups.is_empty() && groups.iter().all(|group| group.voters.len() > 1);
         self.crash(sim, world, rng, machine, end_ms);

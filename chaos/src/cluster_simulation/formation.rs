@@ -1,8 +1,8 @@
 //! Histories of clusters with irregular shapes, without a workload (INV-MEMBER).
 //!
-//! The seed draws the number of nodes, their roles, their seed lists and the order of their starts. After the formation,
-//! the first three machines return with empty disks and their old names, sometimes behind a partition. Real clients run
-//! meanwhile, and know the addresses that then pass to a second cluster.
+//! The seed draws the number of nodes, their roles, their seed lists and their start order. After the formation, the first
+//! three machines return with empty disks and their old names, sometimes behind a partition. Real clients run meanwhile, and
+//! know the addresses that then pass to a second cluster.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -152,7 +152,7 @@ fn form_second_cluster(
 /// A client with one seed. It turns to other addresses when the seed is down or detached from its cluster.
 struct SimulatedClient {
     seed: Arc<Machine>,
-    /// Whether the last answer was from the present cluster of the seed.
+    /// Whether the last response came from the seed's current cluster.
     is_current: AtomicBool,
 }
 
@@ -163,9 +163,8 @@ impl SimulatedClient {
         Arc::new(Self { seed: machines[position].clone(), is_current: AtomicBool::new(false) })
     }
 
-    /// Requests the list of nodes until the simulation ends, and records in `is_current` whether each answer is from the
-    /// present cluster of the seed. Reports a violation if an answer is neither from that cluster nor from the seed's first
-    /// one.
+    /// Requests the node list until the simulation ends, and records in `is_current` whether each response comes from the
+    /// seed's current cluster. Reports a violation if a response comes from neither that cluster nor the seed's first one.
     async fn run(self: Arc<Self>) -> turmoil::Result {
         let client = Client::new(client_config([self.seed.seed_address()]))?;
         let first_cluster = self.seed.cluster_id();
@@ -184,7 +183,7 @@ impl SimulatedClient {
     }
 }
 
-/// Whether each client has received its last answer from the present cluster of its seed.
+/// Whether each client's last response came from its seed's current cluster.
 fn are_current(clients: &[Arc<SimulatedClient>]) -> bool {
     clients.iter().all(|client| client.is_current.load(Ordering::Relaxed))
 }

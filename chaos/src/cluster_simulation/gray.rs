@@ -1,4 +1,4 @@
-//! The history of a host that fails in part under load (INV-GRAY), and that of directory nodes that stop together.
+//! Histories in which a host partially fails under load (INV-GRAY), or directory nodes stop together.
 
 use hearth_proto::v1::NodeState;
 use hearth_proto::{GroupId, NodeId};

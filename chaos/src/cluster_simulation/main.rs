@@ -1,7 +1,7 @@
 //! `hearth-chaos-cluster`: one history of a simulated cluster, determined by its seed.
 //!
-//! `hearth-chaos cluster` runs many histories. Each has its own process, because the simulation replaces the clock and
-//! the random numbers of the whole process.
+//! `hearth-chaos cluster` runs many histories. Each has its own process, because the simulation replaces the process-wide
+//! clock and random number generator.
 
 mod autoscaler;
 mod exchange;

@@ -99,7 +99,7 @@ pub(crate) fn run(kind: HistoryKind, seed: u64, faults_ms: u64, verbose: bool) -
         HistoryKind::Workload => draw_plans(seed, &mut rng),
     };
 
-    // The system draws a random folder name, so create the folder before the simulation replaces random numbers.
+    // The system picks a random directory name, so create the directory before the simulation replaces random numbers.
     let folder = tempfile::tempdir().expect("the system can create a temporary folder");
     let mut machines = Vec::new();
     for (index, plan) in plans.into_iter().enumerate() {

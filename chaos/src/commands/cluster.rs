@@ -10,7 +10,7 @@ use hearth_harness::program_path;
 
 use super::{EXIT_VIOLATION, command_line, write_json};
 
-/// Figures that are added over all histories, as JSON pointers.
+/// Metrics that are summed over all histories, as JSON pointers.
 const FIGURES: [&str; 17] = [
     "/virtual_ms",
     "/acknowledged",
@@ -47,13 +47,13 @@ pub(crate) struct ClusterArguments {
     /// Prints every event of that seed.
     #[arg(long, requires = "seed")]
     verbose: bool,
-    /// Writes the figures to a file.
+    /// Writes the results to a file.
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
-/// Runs the histories of the requested seeds, each in a process of `hearth-chaos-cluster`, and prints the sums of their
-/// figures. Returns [`EXIT_VIOLATION`] if a history violates an invariant.
+/// Runs the requested seeds' histories, each in a `hearth-chaos-cluster` process, and prints their summed metrics. Returns
+/// [`EXIT_VIOLATION`] if a history violates an invariant.
 pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
     let program = program_path("hearth-chaos-cluster")?;
     if let Some(seed) = arguments.seed {
@@ -93,7 +93,7 @@ fn run_one(program: &Path, seed: u64, verbose: bool) -> anyhow::Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the sums of the figures of all histories, and the first violation.
+/// Returns the metrics summed over all histories, and the first violation.
 fn report(arguments: &ClusterArguments, histories: &[SeedResult], seconds: f64) -> serde_json::Value {
     let mut figures = serde_json::Map::new();
     for pointer in FIGURES {

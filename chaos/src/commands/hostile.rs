@@ -12,9 +12,9 @@ use super::EXIT_VIOLATION;
 /// Requests that each role sends to each call, for each of `--seconds`.
 const FLOOD_REQUESTS_PER_SECOND: usize = 100;
 
-/// Attacks every port of a node, and the gateway, with idle connections, stalled requests, large messages and clients that
-/// do not read. Meanwhile it measures memory, health probes and normal traffic. Then a greedy tenant runs beside a modest one.
-/// Finally, every role sends extreme values and floods to every call in the table of permissions.
+/// Attacks every port on a node, and the gateway, with idle connections, stalled requests, large messages and clients that do
+/// not read. Meanwhile it measures memory, health probes and normal traffic. Then a greedy tenant runs alongside a modest
+/// one. Finally, every role sends extreme values and floods to every call in the permission table.
 #[derive(Debug, clap::Args)]
 pub(crate) struct HostileArguments {
     /// Seconds of each attack.
@@ -106,7 +106,7 @@ fn print_tenant_table(result: &TenantResult, missed_goals: &mut MissedGoals) {
     }
 }
 
-/// Prints the answers to the attack on each call as a Markdown table, and counts the missed goal of the normal traffic in
+/// Prints the responses to the attack on each call as a Markdown table, and counts the missed goal of the normal traffic in
 /// `missed_goals`. Omits the roles that may not use a call.
 #[allow(clippy::print_stdout, reason = "the table is the output of the program")]
 fn print_call_table(result: &CallAttackResult, missed_goals: &mut MissedGoals) {
@@ -130,14 +130,14 @@ fn format_p99_ms(traffic: &TrafficResult) -> String {
     format!("{:.1}", traffic.p99.as_secs_f64() * 1e3)
 }
 
-/// Marks the figures that have missed their goal, and counts them.
+/// Marks the results that have missed their goal, and counts them.
 #[derive(Default)]
 struct MissedGoals {
     count: usize,
 }
 
 impl MissedGoals {
-    /// Returns the table cell of a figure. A missed goal is marked in the cell, and counted.
+    /// Returns the table cell for a result. A missed goal is marked in the cell, and counted.
     fn mark(&mut self, figure: impl std::fmt::Display, is_met: bool) -> String {
         if is_met {
             return figure.to_string();
@@ -152,8 +152,8 @@ impl MissedGoals {
         self.mark(format!("{succeeded} of {}", traffic.operations), traffic.failed == 0)
     }
 
-    /// Returns the cell with the 99th percentile of the latency of `traffic`. It is marked as a missed goal unless
-    /// `traffic` is fast compared with `idle`, the same traffic without an attack.
+    /// Returns the cell with the p99 latency for `traffic`. It is marked as a missed goal unless `traffic` is fast compared
+    /// with `idle`, the same traffic without an attack.
     fn mark_latency(&mut self, traffic: &TrafficResult, idle: &TrafficResult) -> String {
         self.mark(format_p99_ms(traffic), traffic.is_fast(idle))
     }

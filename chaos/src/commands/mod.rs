@@ -1,4 +1,4 @@
-//! The subcommands of `hearth-chaos`.
+//! The `hearth-chaos` subcommands.
 
 pub(crate) mod cluster;
 pub(crate) mod hostile;

@@ -33,16 +33,16 @@ pub(crate) struct RunArguments {
     /// Number of runs, each with a new cluster.
     #[arg(long, default_value_t = 1)]
     runs: u64,
-    /// Also fails if a figure misses its goal, such as the time without writes. This needs an idle machine.
+    /// Also fails if a result misses its goal, such as the time without writes. This needs an idle machine.
     #[arg(long)]
     goals: bool,
-    /// Writes the figures of all runs to a file.
+    /// Writes the results from all runs to a file.
     #[arg(long)]
     json: Option<PathBuf>,
 }
 
-/// Runs the faults and checks with one seed after the other, and prints the figures of each run. Ends with
-/// [`EXIT_VIOLATION`] at the first violation, or with `--goals` at the first missed goal.
+/// Runs the faults and checks for each seed in sequence, and prints each run's results. Exits with [`EXIT_VIOLATION`] at the
+/// first violation, or with `--goals` at the first missed goal.
 pub(crate) async fn main(arguments: &RunArguments) -> anyhow::Result<ExitCode> {
     let faults = if arguments.faults.is_empty() { Fault::value_variants() } else { &arguments.faults };
     let checks = if arguments.checks.is_empty() { Check::value_variants() } else { &arguments.checks };
@@ -102,7 +102,7 @@ pub(crate) fn check_history(file: &Path) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the folder for histories in the user's cache, or `None` if the environment names no cache.
+/// Returns the directory for histories in the user's cache, or `None` if the environment names no cache.
 fn history_folder() -> Option<PathBuf> {
     let cache = match std::env::var_os("XDG_CACHE_HOME") {
         Some(cache) => PathBuf::from(cache),

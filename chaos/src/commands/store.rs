@@ -39,7 +39,7 @@ pub(crate) struct StoreArguments {
     /// Number of single flipped bits in stored records. The store must refuse each damaged record.
     #[arg(long, default_value_t = 0)]
     flips: u64,
-    /// Writes the figures to a file.
+    /// Writes the results to a file.
     #[arg(long)]
     json: Option<PathBuf>,
 }
@@ -60,8 +60,8 @@ struct StoreFailure {
     repeat_arguments: String,
 }
 
-/// Runs the requested simulations of the store, and prints their figures. After a violation, also prints the command that
-/// repeats it, and returns [`EXIT_VIOLATION`].
+/// Runs the requested store simulations, and prints their results. After a violation, also prints the command that reproduces
+/// it, and returns [`EXIT_VIOLATION`].
 pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
     if let Some(seed) = arguments.seed {
         return Ok(run_one(seed, arguments.verbose));
@@ -168,7 +168,7 @@ fn run_on_every_core(
     numbers.par_bridge().try_for_each(&work)
 }
 
-/// Returns the figures of all three kinds of simulation, and the violation.
+/// Returns the results for all three kinds of simulation, and the violation.
 fn report(arguments: &StoreArguments, totals: &Totals, failure: Option<&StoreFailure>) -> serde_json::Value {
     let Totals { histories, histories_seconds, coverage, flips, flips_seconds } = totals;
     serde_json::json!({

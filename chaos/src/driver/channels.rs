@@ -1,4 +1,4 @@
-//! Connections of workloads to the nodes. Faults change addresses, so workloads receive them through a `watch` channel.
+//! Workload connections to the nodes. Faults change addresses, so workloads receive them through a `watch` channel.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ impl NodeChannels {
         Ok(Self { cluster_id, addresses, channels })
     }
 
-    /// Proposes a command once, to the node at position `node`, and returns its answer. The call has no timeout.
+    /// Proposes a command once, to the node at position `node`, and returns its response. The call has no timeout.
     pub(super) async fn propose(
         &self,
         node: usize,
@@ -63,7 +63,7 @@ impl NodeChannels {
     }
 }
 
-/// A client of a workload. It lives through restarts of nodes, and is replaced when their addresses change.
+/// A workload's client. It survives node restarts, and is replaced when node addresses change.
 pub(super) struct WorkloadClient {
     nodes: watch::Receiver<NodeChannels>,
     /// Position of the client's local node.

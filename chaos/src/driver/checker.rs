@@ -54,7 +54,7 @@ pub(super) struct ActiveFault {
 }
 
 impl ActiveFault {
-    /// Returns a fault that begins now.
+    /// Returns a fault that starts now.
     pub(super) fn begin(fault: Fault, halted_nodes: &[usize]) -> Self {
         Self {
             fault,
@@ -90,8 +90,8 @@ pub struct CheckReport {
     pub figures: Vec<Figure>,
 }
 
-/// Returns the median and the 99th percentile of `times` as figures, by the nearest-rank method, or no figures if there are
-/// no times. `goal_ms` is the goal of the 99th percentile.
+/// Returns the median and the 99th percentile of `times` by the nearest-rank method, or nothing if there are no times.
+/// `goal_ms` is the goal for the 99th percentile.
 pub(super) fn summarize_times(name: &str, times: &[Duration], goal_ms: Option<f64>) -> Vec<Figure> {
     if times.is_empty() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! The cluster of a run: its processes, their drives, their network and their clocks.
+//! A run's cluster: its processes, their drives, their network and their clocks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const _: () = assert!(
     TIMEOUT.as_millis() <= READY_TIMEOUT.as_millis(),
     "a recovery has at least the time of other waits"
 );
-/// The drives of a node, as files in its data folder.
+/// A node's drives, as files in its data directory.
 pub(super) const DRIVES: [&str; 2] = ["first.slab", "second.slab"];
 /// The node that is never removed and loses no single drive. With small disks, it has only one drive.
 pub(super) const FIRST_NODE: usize = 0;
@@ -221,8 +221,8 @@ impl FaultCluster {
     }
 }
 
-/// Runs the program `hearth` against the nodes at `addresses`, and blocks until it exits. Returns its standard output
-/// followed by its standard error. Fails unless the exit status is 0.
+/// Runs `hearth` against the nodes at `addresses`, and blocks until it exits. Returns its standard output followed by its
+/// standard error. Fails unless the exit status is 0.
 pub(super) fn run_hearth(addresses: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let output = hearth_command(addresses).args(arguments).output()?;
     let printed = [output.stdout, output.stderr].concat();

@@ -5,7 +5,7 @@ use hearth_harness::{FakeClock, PartitionSupport, detect_partition_support};
 /// Time by which the clock of a node is ahead or behind after [`Fault::WrongClock`]: an hour.
 pub(super) const WRONG_CLOCK_OFFSET_MS: i64 = 3_600_000;
 
-/// Something that happens to the nodes of a cluster in production.
+/// A failure or disruption that cluster nodes experience in production.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Fault {
     /// A node is killed (SIGKILL) and restarted.
@@ -34,11 +34,11 @@ pub enum Fault {
     ClockJump,
     /// The clock of one node becomes wrong by an hour. Needs libfaketime.
     WrongClock,
-    /// A node is killed, and returns with an empty data folder.
+    /// A node is killed, and returns with an empty data directory.
     DiskLost,
     /// One of the two drives of a node disappears, and is replaced by an empty one.
     DriveLost,
-    /// A node is killed, and returns with a copy of its data folder that is older than its last start.
+    /// A node is killed, and returns with a copy of its data directory that is older than its last start.
     FolderRestored,
     /// A node is killed, and returns with other ports.
     AddressChanged,
@@ -59,7 +59,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// Whether the fault may begin while the nodes still recover from the previous fault, and the next fault while they
+    /// Whether the fault may start while the nodes still recover from the previous fault, and the next fault while they
     /// recover from this one. The schedule overlaps two faults only if this holds for both.
     pub(super) fn can_overlap_recovery(self) -> bool {
         matches!(self, Self::Kill | Self::KillMajority | Self::KillAll | Self::Pause | Self::Partition)

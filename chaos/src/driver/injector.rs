@@ -1,5 +1,5 @@
-//! The injection of one fault. The method of each fault causes it, calls `hold`, and undoes it. The nodes that it has
-//! stopped are restarted afterwards.
+//! Injection of one fault. Each fault's method causes it, calls `hold`, and undoes it. Any nodes that it stopped are
+//! restarted afterwards.
 
 use std::ops::Range;
 use std::process::Command;
@@ -22,7 +22,7 @@ use super::fault::{Fault, WRONG_CLOCK_OFFSET_MS};
 use super::partitions::inject_partition;
 use super::schedule::FaultStep;
 
-/// Time in which workloads still record answers that a node has sent before it lost its blocks.
+/// Time in which workloads still record responses that a node has sent before it lost its blocks.
 const ANSWERS_DELAY: Duration = Duration::from_secs(1);
 /// How `hearth doctor` describes a node whose process has ended.
 const REFUSED: &str = "refused";
@@ -236,8 +236,8 @@ impl<'a> Injector<'a> {
         self.hold(fault).await
     }
 
-    /// Kills a node, deletes its data folder, and leaves it down for the duration of the fault. The checkers stop requiring
-    /// its blocks.
+    /// Kills a node, deletes its data directory, and leaves it down for the duration of the fault. The checkers stop
+    /// requiring its blocks.
     async fn lose_disk(&mut self, node: usize) -> anyhow::Result<()> {
         let node_id = self.node_id(node).await?;
         let mut fault = self.kill(&[node]).await?;
@@ -280,7 +280,7 @@ impl<'a> Injector<'a> {
         Ok(self.cluster.processes.status(node).await?.drive_faults.len())
     }
 
-    /// Replaces the data folder of a node by an outdated copy: copies the folder while the node is down, lets the node run
+    /// Replaces a node's data directory with an outdated copy: copies the directory while the node is down, lets the node run
     /// and recover, and then kills it and puts the copy back. The node is down afterwards.
     async fn restore_folder(&mut self, node: usize) -> anyhow::Result<()> {
         let folder = self.node(node).data_dir();
@@ -342,7 +342,7 @@ impl<'a> Injector<'a> {
     /// The checkers stop requiring its blocks. The positions of all later nodes decrease by one.
     async fn remove_node(&mut self, node: usize) -> anyhow::Result<()> {
         let node_id = self.node_id(node).await?;
-        // The list of seeds begins with the node itself.
+        // The seed list starts with the node itself.
         let other_addresses = self.cluster.processes.seeds(node)[1..].join(",");
         self.announce_stop(&[node]).await?;
         run_hearth(&other_addresses, &["node", "remove", &node_id.0.to_string(), "--force"])?;
@@ -422,7 +422,7 @@ impl<'a> Injector<'a> {
     }
 
     /// Notifies the checkers that `fault` is in effect, and waits until the step's duration has passed since the fault
-    /// began. If the step has a clock jump during the fault, makes that jump at the end and waits a little longer.
+    /// started. If the step has a clock jump during the fault, makes that jump at the end and waits a little longer.
     async fn hold(&mut self, fault: ActiveFault) -> anyhow::Result<()> {
         if fault.emptied_node.is_some() {
             tokio::time::sleep(ANSWERS_DELAY).await;
@@ -442,8 +442,8 @@ impl<'a> Injector<'a> {
         Ok(())
     }
 
-    /// Notifies the checkers and kills `nodes`. Returns the fault that begins with this, to which the caller adds its
-    /// symptoms before it calls [`Self::hold`].
+    /// Notifies the checkers and kills `nodes`. Returns the fault that this starts, to which the caller adds its symptoms
+    /// before it calls [`Self::hold`].
     async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<ActiveFault> {
         self.announce_stop(nodes).await?;
         let fault = self.begin(nodes);
@@ -492,7 +492,7 @@ impl<'a> Injector<'a> {
     }
 }
 
-/// Whether the node behind `channel` answers, and lists no node that still has to finish a purge and is able to.
+/// Whether the node behind `channel` responds, and lists no node that still has to finish a purge and is able to.
 async fn are_purges_finished(channel: Channel) -> bool {
     let Ok(listed) = OperateClient::new(channel).list_purges(ListPurgesRequest::default()).await else {
         return false;

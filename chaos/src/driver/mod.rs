@@ -1,4 +1,4 @@
-//! The driver for faults on real processes: one cluster, one schedule of faults, and any set of checks.
+//! The driver for faults on real processes: one cluster, one fault schedule, and any set of checks.
 //!
 //! ```text
 //! fault.rs      Fault: everything that can happen to the cluster
@@ -9,9 +9,9 @@
 //! checks/       the checks, each with its own workload
 //! ```
 //!
-//! Every run verifies that no node stops by itself, and that all nodes become ready again without intervention
-//! (INV-RECOVER). Any fault can be combined with any check. If a fault ends a promise, such as that of blocks on a
-//! lost disk, the driver reports this to the checks.
+//! Every run verifies that no node stops by itself, and that all nodes become ready again without intervention (INV-RECOVER).
+//! Any fault can be combined with any check. If a fault voids a guarantee, such as durability for blocks on a lost disk, the
+//! driver reports this to the checks.
 //!
 //! To add a fault, add a variant to [`Fault`] and a method to the injector. To add a check, implement `Checker` in
 //! `checks/`, and add a variant to [`Check`].
@@ -43,7 +43,7 @@ pub use self::fault::{Fault, supported_faults};
 use self::injector::Injector;
 use self::schedule::{FaultStep, draw_schedule};
 
-/// Options of a run.
+/// Options for a run.
 #[derive(Debug, Clone)]
 pub struct RunOptions {
     /// Seed of the schedule and the workloads. The interleaving of the processes depends on the machine.
@@ -56,12 +56,12 @@ pub struct RunOptions {
     pub checks: Vec<Check>,
     /// Number of nodes at the start. [`Check::Moves`] raises it to four.
     pub nodes: usize,
-    /// Folder in which [`Check::Linearizability`] stores its history, as `linear-SEED-TIME.jsonl`.
+    /// Directory in which [`Check::Linearizability`] stores its history, as `linear-SEED-TIME.jsonl`.
     pub history_folder: Option<PathBuf>,
 }
 
 impl RunOptions {
-    /// Returns the options of one round on three nodes.
+    /// Returns the options for one round on three nodes.
     pub fn new(seed: u64, faults: &[Fault], checks: &[Check]) -> Self {
         Self {
             seed,
@@ -91,12 +91,12 @@ impl RunOutcome {
         self.reports.values().flat_map(|report| report.violations.clone()).collect()
     }
 
-    /// Returns the reasons for which checks have tested nothing.
+    /// Returns the reasons why checks were inconclusive.
     pub fn inconclusive(&self) -> Vec<String> {
         self.reports.values().filter_map(|report| report.inconclusive.clone()).collect()
     }
 
-    /// Returns the times of recovery, and the figures of all checks.
+    /// Returns the recovery times, and the results from all checks.
     pub fn figures(&self) -> Vec<Figure> {
         let mut figures = Vec::new();
         for (fault, times) in &self.recoveries {
@@ -111,13 +111,13 @@ impl RunOutcome {
     }
 }
 
-/// Starts a cluster and the checks, injects the faults of the schedule, and collects the reports.
+/// Starts a cluster and the checks, injects the scheduled faults, and collects the reports.
 ///
 /// # Errors
 /// The cluster does not start or recover, or a check cannot continue. The message names the fault, and has the end of
 /// the log if a node is the cause. Other violations are part of the outcome.
 pub fn run(options: &RunOptions) -> LocalBoxFuture<'_, anyhow::Result<RunOutcome>> {
-    // Boxed, so that the future is compiled here once, and not again in each program that awaits it.
+    // Boxed, so that the future is compiled here once, and not again in each binary that awaits it.
     Box::pin(run_schedule(options))
 }
 

@@ -1,4 +1,4 @@
-//! Random partitions of a network of real nodes.
+//! Random network partitions between real nodes.
 
 use anyhow::Context;
 use rand::Rng;

@@ -1,4 +1,4 @@
-//! The schedule of a run: the order of its faults, their nodes and their times. It is a pure function of the seed.
+//! A run's fault schedule: the faults' order, nodes and times. It is a pure function of the seed.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -47,7 +47,7 @@ pub(super) struct FaultStep {
     pub(super) has_jump_before: bool,
     /// Whether a clock jumps while the fault lasts.
     pub(super) has_jump_during: bool,
-    /// False if the next fault begins while the nodes still recover from this one.
+    /// False if the next fault starts while the nodes still recover from this one.
     pub(super) awaits_recovery: bool,
     /// Seed of the details, such as the kind of a partition.
     pub(super) seed: u64,
@@ -101,7 +101,7 @@ pub(super) fn draw_schedule(seed: u64, faults: &[Fault], rounds: usize) -> Vec<F
         round.shuffle(&mut rng);
         for fault in round {
             let mut step = FaultStep::draw(&mut rng, fault, do_clocks_jump);
-            // Where both faults allow it, the second one mostly begins while the nodes recover from the first.
+            // Where both faults allow it, the second one mostly starts while the nodes recover from the first.
             if let Some(previous) = schedule.last_mut()
                 && previous.fault.can_overlap_recovery()
                 && fault.can_overlap_recovery()

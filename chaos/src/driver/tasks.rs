@@ -1,4 +1,4 @@
-//! The background tasks of a workload.
+//! A workload's background tasks.
 
 use anyhow::Context;
 use tokio::task::JoinSet;

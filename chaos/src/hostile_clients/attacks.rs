@@ -182,7 +182,7 @@ async fn stalled_body(mut connection: HostileConnection) -> Option<()> {
     connection.idle().await
 }
 
-/// Begins a TLS handshake, and closes the connection as soon as the node has computed its answer.
+/// Starts a TLS handshake, and closes the connection as soon as the node has computed its response.
 async fn repeat_handshake(mut connection: HostileConnection) -> Option<()> {
     let attacker = Arc::clone(&connection.attacker);
     let client_hello = attacker.client_hello().await?;
@@ -221,7 +221,7 @@ fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Begins HTTP/2 with a flow-control window of one byte for each stream, and returns the server's value of the setting
+/// Starts HTTP/2 with a flow-control window of one byte for each stream, and returns the server's value of the setting
 /// `wanted_id`. Returns `None` if the connection fails, or if the server does not send that setting.
 async fn exchange_http2_settings(connection: &mut HostileConnection, wanted_id: u16) -> Option<u32> {
     let mut small_window = http2::SETTING_INITIAL_WINDOW_SIZE.to_be_bytes().to_vec();
@@ -257,8 +257,8 @@ fn metrics_request(stream: u32) -> Vec<u8> {
     http2_frame(http2::FRAME_HEADERS, http2::FLAG_END_STREAM | http2::FLAG_END_HEADERS, stream, headers)
 }
 
-/// Requests the metrics on as many HTTP/2 streams as the server allows, and then idles. Each stream has a window of one
-/// byte, so the server cannot send the answers and has to keep them.
+/// Requests the metrics on as many HTTP/2 streams as the server allows, and then idles. Each stream has a window of one byte,
+/// so the server cannot send the responses and has to keep them.
 async fn unread_streams(mut connection: HostileConnection) -> Option<()> {
     let stream_count =
         exchange_http2_settings(&mut connection, http2::SETTING_MAX_CONCURRENT_STREAMS).await?;
@@ -268,7 +268,7 @@ async fn unread_streams(mut connection: HostileConnection) -> Option<()> {
     connection.idle().await
 }
 
-/// Requests the metrics on as many streams as the server allows, cancels each at once, and closes the connection.
+/// Requests the metrics on as many streams as the server allows, cancels each immediately, and closes the connection.
 async fn reset_streams(mut connection: HostileConnection) -> Option<()> {
     let stream_count =
         exchange_http2_settings(&mut connection, http2::SETTING_MAX_CONCURRENT_STREAMS).await?;
@@ -332,8 +332,8 @@ fn empty_measures() -> CallBody {
     CallBody { parts, ends_stream: true }
 }
 
-/// Starts gRPC calls of the method `path` until the connection fails, each with a body from `new_body`. A call starts as
-/// soon as the previous one has sent its parts. No answer is awaited, so unfinished calls accumulate in the server.
+/// Starts gRPC calls of the method `path` until the connection fails, each with a body from `new_body`. A call starts as soon
+/// as the previous one has sent its parts. No response is awaited, so unfinished calls accumulate in the server.
 async fn call(connection: HostileConnection, path: &str, new_body: fn() -> CallBody) -> Option<()> {
     let HostileConnection { stream, attacker, .. } = connection;
     let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
@@ -453,7 +453,7 @@ fn large_put() -> Vec<u8> {
 }
 
 /// Puts [`UNREAD_BLOCKS`] blocks that no other connection uses, and requests each of them many times without reading the
-/// answers, so that the node cannot evict the blocks. Never returns while the connection accepts the requests.
+/// responses, so that the node cannot evict the blocks. Never returns while the connection accepts the requests.
 async fn unread_gets(mut connection: HostileConnection) -> Option<()> {
     connection.send(hello()).await?;
     unread_gets_after_handshake(connection).await

@@ -165,7 +165,7 @@ impl Attacker {
         hello.as_deref()
     }
 
-    /// Records a ClientHello: begins a TLS handshake with a local listener, and returns the first bytes that arrive there.
+    /// Records a ClientHello: starts a TLS handshake with a local listener, and returns the first bytes that arrive there.
     async fn record_client_hello(&self) -> Option<Vec<u8>> {
         let listener = TcpListener::bind("127.0.0.1:0").await.ok()?;
         let port = listener.local_addr().ok()?.port();
@@ -218,7 +218,7 @@ impl HostileConnection {
         }
     }
 
-    /// Sends `request` again and again until the connection fails, and reads no answer.
+    /// Sends `request` repeatedly until the connection fails, and reads no response.
     pub(super) async fn flood(mut self, request: impl AsRef<[u8]>) -> Option<()> {
         let batch = request.as_ref().repeat(FLOOD_BATCH_REQUESTS);
         loop {

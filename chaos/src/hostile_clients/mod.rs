@@ -1,4 +1,5 @@
-//! Clients that try to exhaust a node or a gateway: attacks on each port, while probes and normal traffic go on (INV-BOUND).
+//! Clients that try to exhaust a node or a gateway: attacks on each port, while probes and normal traffic continue
+//! (INV-BOUND).
 //!
 //! Attackers have the same address as the normal client, as behind a proxy. RDMA is not attacked.
 
@@ -25,7 +26,7 @@ use target::Target;
 
 /// Time between two health probes. It is short, so that a short attack meets several of them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
-/// Time in which a health probe must be answered, as in Kubernetes.
+/// Health probe timeout, as in Kubernetes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two normal operations.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(2);
@@ -51,7 +52,7 @@ pub struct HostileOptions {
     pub restarts: bool,
 }
 
-/// Operations that a client has performed one after the other.
+/// Operations that a client performed sequentially.
 #[derive(Debug, Clone, Copy)]
 pub struct TrafficResult {
     /// Their number.
@@ -63,7 +64,7 @@ pub struct TrafficResult {
 }
 
 impl TrafficResult {
-    /// Whether the 99th percentile of the latency is at most twice that of `idle`, the same traffic without an attack.
+    /// Whether the p99 latency is at most twice that of `idle`, the same traffic without an attack.
     pub fn is_fast(&self, idle: &Self) -> bool {
         self.p99 <= idle.p99 * LATENCY_FACTOR_MAX
     }
@@ -76,7 +77,7 @@ pub struct AttackResult {
     pub name: String,
     /// Connections that were opened.
     pub connections: u64,
-    /// Requests that were begun.
+    /// Requests that were started.
     pub requests: u64,
     /// Bytes that were sent.
     pub sent_bytes: u64,
@@ -93,13 +94,13 @@ pub struct AttackResult {
 }
 
 impl AttackResult {
-    /// Whether the goal for the memory is met.
+    /// Whether the memory goal is met.
     pub fn is_bounded(&self) -> bool {
         self.memory_bytes <= MEMORY_BYTES_MAX
     }
 }
 
-/// Runs the attacks that `options` selects one after the other, and calls `report` with the result of each.
+/// Runs the attacks that `options` selects in sequence, and calls `report` with each result.
 ///
 /// # Errors
 /// A process does not start, returns wrong bytes, or does not serve its clients after an attack.
@@ -107,7 +108,7 @@ pub fn run<'a>(
     options: &'a HostileOptions,
     report: &'a mut dyn FnMut(AttackResult),
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-    // Boxed, so that the future is compiled here once, and not again in each program that awaits it.
+    // Boxed, so that the future is compiled here once, and not again in each binary that awaits it.
     Box::pin(run_attacks(options, report))
 }
 
@@ -285,7 +286,7 @@ impl Drop for AttackerRuntime {
 
 /// Gives the calling thread the lowest priority. On Linux, the nice value belongs to a thread and not to its process.
 fn lower_thread_priority() {
-    // An error is ignored, because it only makes the figures worse.
+    // An error is ignored, because it only makes the results worse.
     let _result = setpriority_process(None, ATTACKER_NICENESS);
 }
 

@@ -28,7 +28,7 @@ use super::connection::ListenerAddress;
 /// Blocks of one operation of the normal traffic, and their size.
 const CHAIN_BLOCKS: usize = 4;
 const BLOCK_BYTES: usize = 64 << 10;
-/// A call of the gateway that reads, parses and tokenizes a request, and needs no answer of an engine.
+/// A gateway call that reads, parses and tokenizes a request, and needs no engine response.
 pub(super) const COUNT_PATH: &str = "/v1/messages/count_tokens";
 /// Timeout of one attempt of [`eventually`], so that an attempt that hangs leaves time for others.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TIMEOUT.as_millis() as u64 / 4);
@@ -107,8 +107,7 @@ impl TargetNode {
         Ok(node)
     }
 
-    /// Waits until `/readyz` on the node's HTTP port answers with 200. Fails with the end of the node's log after
-    /// [`TIMEOUT`].
+    /// Waits until `/readyz` on the node's HTTP port returns 200. Fails with the end of the node's log after [`TIMEOUT`].
     pub(super) async fn wait_ready(&self) -> anyhow::Result<()> {
         let address = self.address(TargetPort::Http, self.certificate("reader")?);
         let probe = ReadinessProbe { address, path: "/readyz" };
@@ -174,8 +173,8 @@ struct TargetGateway {
 }
 
 impl TargetGateway {
-    /// Starts a gateway process and a fake engine that answers every request with a list of one model. Does not wait until
-    /// the gateway is ready.
+    /// Starts a gateway process and a fake engine that responds to every request with a list of one model. Does not wait
+    /// until the gateway is ready.
     async fn start() -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let port = free_port();
@@ -339,7 +338,7 @@ impl Target {
 }
 
 /// Repeats `attempt` until it returns true, and returns whether it has done so within [`TIMEOUT`]. An attempt that takes
-/// longer than [`ATTEMPT_TIMEOUT`] is cancelled and repeated. An error is returned at once.
+/// longer than [`ATTEMPT_TIMEOUT`] is cancelled and repeated. An error is returned immediately.
 pub(super) async fn eventually(
     mut attempt: impl AsyncFnMut() -> anyhow::Result<bool>,
 ) -> anyhow::Result<bool> {

@@ -1,4 +1,4 @@
-//! A tenant that uses as much as it can, beside one that works normally (INV-TENANT).
+//! A tenant that uses as much as it can, alongside one that works normally (INV-TENANT).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,12 +35,12 @@ const GREEDY_TASKS: [(GreedyCall, usize); 3] =
 /// Lifetime of all pins and claims: the longest that a claim can have, so that none expires during the run.
 const GRANT_TTL: Duration = Duration::from_secs(600);
 
-/// Numbers of calls of one kind.
+/// Call counts for one kind of call.
 #[derive(Debug, Clone, Copy)]
 pub struct CallCounts {
     /// Calls that the node has accepted.
     pub accepted: u64,
-    /// Calls that were begun.
+    /// Calls that were started.
     pub attempted: u64,
 }
 
@@ -89,7 +89,7 @@ pub async fn run(duration: Duration) -> anyhow::Result<TenantResult> {
     let address = node.address(TargetPort::Blocks, greedy_config.tls.clone());
     let idle_after_hello: AttackScript = |connection| connection.stall_after(hello()).boxed();
     connecting_runtime.spawn(Arc::clone(&attacker).run(address, GREEDY_CONNECTIONS, idle_after_hello));
-    // The measurement begins when the node has no free connections, or on a busy machine somewhat earlier.
+    // The measurement starts when the node has no free connections, or on a busy machine somewhat earlier.
     wait_for_connections(&attacker, 2 * duration).await;
 
     let greedy = Arc::new(GreedyTenant::default());

@@ -1,4 +1,4 @@
-//! Recorded operations and replies, stored as lines of JSON.
+//! Recorded operations and replies, stored as JSON lines.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, Write};
@@ -20,7 +20,7 @@ pub enum Outcome {
     Replied {
         /// When the reply arrived, in nanoseconds since the start of the history.
         at_ns: u64,
-        /// The answer that the client received.
+        /// The reply that the client received.
         #[serde(rename = "said")]
         reply: Reply,
     },
@@ -64,7 +64,7 @@ pub struct History {
 }
 
 impl History {
-    /// Reduces the history to what the clients knew at `end_ns`: drops the operations that began later, and makes the
+    /// Reduces the history to what the clients knew at `end_ns`: drops the operations that started later, and makes the
     /// outcome unknown where the reply arrived later.
     pub(crate) fn truncate(&mut self, end_ns: u64) {
         self.records.retain(|record| record.began_ns <= end_ns);

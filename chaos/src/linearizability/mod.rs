@@ -1,4 +1,4 @@
-//! Histories of operations of the metadata plane, and the search for an order that explains every reply (INV-LINEAR).
+//! Metadata plane operation histories, and the search for an order that explains every reply (INV-LINEAR).
 //!
 //! The clients that record a history on real processes are in `driver/checks/linearizability/`.
 

@@ -1,8 +1,8 @@
-//! The operations of clients in a history, and the possible replies.
+//! Client operations in a history, and the possible replies.
 
 use serde::{Deserialize, Serialize};
 
-/// An operation of a client.
+/// A client operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
@@ -52,10 +52,10 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Number of kinds of operations.
+    /// Number of operation kinds.
     pub const KINDS: usize = 8;
 
-    /// Returns the name of the operation in statistics.
+    /// Returns the operation's name in statistics.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Report { .. } => "report",
@@ -96,7 +96,7 @@ pub enum Reply {
     },
     /// The client has the claim.
     Granted {
-        /// Token of the claim, larger than all earlier tokens of the group.
+        /// The claim token, which is larger than all earlier tokens in the group.
         token: u64,
         /// Replicated time at which it ends.
         end_ms: u64,

@@ -38,7 +38,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const _: () =
     assert!(CONNECT_TIMEOUT.as_millis() < JOIN_TIMEOUT.as_millis(), "a join can connect several times");
 const CLUSTER_ID: ClusterId = ClusterId([0x5c; 16]);
-/// Duration of a sync of the Raft log.
+/// Duration of a Raft log sync.
 const SYNC_DURATION: Duration = Duration::from_micros(500);
 /// Length of a block: a host with 30 TB has 3 million of them.
 const PAYLOAD_BYTES: u32 = 10 << 20;
@@ -87,7 +87,7 @@ enum BlockChange {
     Removed,
 }
 
-/// Creates `count` hosts with data folders in `folder`, and makes `hearth_cluster` use the simulated network, disks and
+/// Creates `count` hosts with data directories in `folder`, and makes `hearth_cluster` use the simulated network, disks and
 /// clock. Call it once, before any host starts.
 pub(crate) fn install(count: usize, folder: &Path) {
     let mut hosts = Vec::with_capacity(count);
@@ -125,7 +125,7 @@ fn host_named(name: &str) -> Option<&'static Arc<Host>> {
     hosts().get(index)
 }
 
-/// Returns the simulated disk that belongs to a data folder. The last component of the path is the name of the host.
+/// Returns the simulated disk for a data directory. The last path component is the host name.
 fn disk_of_folder(folder: &Path) -> Option<SimDisk> {
     let name = folder.file_name()?.to_str()?;
     Some(host_named(name)?.disk.clone())
@@ -192,7 +192,7 @@ impl Host {
         });
     }
 
-    /// Schedules the start of the member in the host's runtime, which must be powered on, and returns at once. If the
+    /// Schedules the start of the member in the host's runtime, which must be powered on, and returns immediately. If the
     /// member ends, its result is stored in the host's `error`.
     pub(crate) fn boot(self: &'static Arc<Self>, options: Options, start_load: StartWorkload) {
         let (listener, accepted) = unbounded_channel();

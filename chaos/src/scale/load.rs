@@ -1,7 +1,7 @@
-//! The load of agents on every node, and the oracle for its answers.
+//! The agent workload on every node, and the oracle for its responses.
 //!
-//! The number of a block determines its host. The sessions of the fill stay stored, so that every lookup has one
-//! correct answer. New turns replace each other.
+//! A block's number determines its host. The sessions from the fill phase stay stored, so that every lookup has one correct
+//! result. New turns replace each other.
 
 use std::ops::Range;
 use std::sync::LazyLock;
@@ -31,11 +31,11 @@ const CLAIM_TTL_MS: u64 = 1_000;
 /// The calls of one turn. A test of vLLM's connector fails unless it makes exactly these.
 static TURN_CALLS: LazyLock<TurnCalls> =
     LazyLock::new(|| serde_json::from_str(include_str!("turn_calls.json")).expect("the file is valid"));
-/// The blocks of the system prompt, with which every prompt begins.
+/// The system prompt's blocks, with which every prompt starts.
 pub(crate) const SYSTEM_PROMPT: Range<u64> = 0..50;
 /// The hosts that store the system prompt.
 pub(crate) const SYSTEM_PROMPT_HOSTS: Range<usize> = 0..8;
-/// A lookup with a later answer is of no use.
+/// A lookup response that arrives later is useless.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 /// The default of `--announce-timeout-ms`.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -77,7 +77,7 @@ struct TurnCalls {
 #[derive(Default)]
 pub(crate) struct WorkloadSamples {
     pub(crate) lookups: u64,
-    /// The number of keys and the latency of each complete answer that was in time.
+    /// The key count and latency for each complete response that arrived in time.
     pub(crate) lookup_ms: Vec<(u64, f64)>,
     pub(crate) visible_ms: Vec<f64>,
 }
@@ -169,7 +169,7 @@ async fn announce_blocks(cluster: Cluster, blocks: Range<u64>) {
     join_all(announcements).await;
 }
 
-/// Looks up a new block on the host `reader` until the answer has a replica, for at most [`VISIBLE_TIMEOUT`]. Records the
+/// Looks up a new block on the host `reader` until the response has a replica, for at most [`VISIBLE_TIMEOUT`]. Records the
 /// time since `stored_at`, also if the block has not appeared.
 async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     let Some(cluster) = hosts()[reader].cluster() else { return };
@@ -186,7 +186,7 @@ async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     load().samples.visible_ms.push(visible_after.as_secs_f64() * 1e3);
 }
 
-/// Starts turns with random prompts at random times, without waiting for earlier answers, until the host loses power. Does
+/// Starts turns with random prompts at random times, without waiting for earlier responses, until the host loses power. Does
 /// nothing on a directory node.
 async fn start_turns(host: &'static Host, cluster: Cluster, options: Options) {
     if !host.is_storage_only() {
@@ -210,7 +210,8 @@ async fn start_turns(host: &'static Host, cluster: Cluster, options: Options) {
     }
 }
 
-/// Makes the calls of one turn in the order of an engine: the scheduler's lookups and claims, then those of all ranks at once.
+/// Makes one turn's calls in the order an engine does: the scheduler's lookups and claims, then all ranks' calls
+/// concurrently.
 async fn make_turn_calls(cluster: Cluster, owner: usize, first: u64) {
     let calls = &*TURN_CALLS;
     look_up_prompt(&cluster, owner, first, PROMPT_BLOCKS).await;
@@ -219,7 +220,7 @@ async fn make_turn_calls(cluster: Cluster, owner: usize, first: u64) {
     }
     for _ in 0..calls.claims {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
-        // An engine computes its prompt whatever the answer is.
+        // An engine computes its prompt regardless of the response.
         cluster
             .claim(NamespaceId::DEFAULT, block_key(!first), "turn".into(), CLAIM_TTL_MS, deadline)
             .await
@@ -244,7 +245,7 @@ async fn look_up_absent(cluster: &Cluster, first: u64, count: u64) {
 }
 
 /// Looks up a prompt that consists of the system prompt, blocks of the host `owner` from `first` on, and one block that is
-/// not stored. Counts each block with a wrong location. Records the latency only if the answer is in time and locates all
+/// not stored. Counts each block with a wrong location. Records the latency only if the response is in time and locates all
 /// stored blocks.
 async fn look_up_prompt(cluster: &Cluster, owner: usize, first: u64, prompt_blocks: u64) {
     let session_block_count = prompt_blocks - SYSTEM_PROMPT.end - 1;

@@ -1,8 +1,8 @@
 //! `hearth-bench-scale`, which `hearth-bench scale` executes: a thousand real cluster members in one process.
 //!
-//! It is a separate program, because the simulation replaces the clock of the whole process. Figures marked
-//! `measured` come from the simulated cluster, in which work costs its real processor time. Figures marked `scaled`
-//! are extrapolated linearly. The exit status is that of the other benchmarks.
+//! It is a separate binary, because the simulation replaces the process-wide clock. Results marked `measured` come from the
+//! simulated cluster, in which work costs its real CPU time. Results marked `scaled` are extrapolated linearly. The exit
+//! status has the same meaning as in the other benchmarks.
 
 mod host;
 mod load;
@@ -33,7 +33,7 @@ struct Arguments {
     /// Writes the report as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Ends within 60 seconds, with 25 nodes and 250,000 blocks.
+    /// Finishes within 60 seconds, with 25 nodes and 250,000 blocks.
     #[arg(long)]
     quick: bool,
     /// Exits with status 5 if a goal is missed.
@@ -135,7 +135,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the benchmark and prints its figures. Returns [`EXIT_FAILED_CHECK`] if an answer was wrong or, with `--check`, a
+/// Runs the benchmark and prints its results. Returns [`EXIT_FAILED_CHECK`] if a response was wrong or, with `--check`, a
 /// goal was missed.
 #[allow(clippy::print_stdout, reason = "the table is the output of the program")]
 fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
@@ -155,7 +155,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     std::mem::forget(scenarios);
     drop(clocks);
 
-    // The figures of the finished phases are printed also if a later phase has failed.
+    // Results from finished phases are printed even if a later phase failed.
     let report = BenchReport::new(options.command_line(), figures, load::load().wrong);
     println!("{}\nwrong answers: {}", report.table(), report.wrong);
     outcome?;

@@ -1,4 +1,4 @@
-//! Connections in memory, with a fixed latency and byte counts. Bandwidth, TLS and the kernel are not simulated.
+//! In-memory connections, with a fixed latency and byte counts. Bandwidth, TLS and the kernel are not simulated.
 
 use std::io;
 use std::pin::Pin;

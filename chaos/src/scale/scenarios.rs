@@ -1,4 +1,4 @@
-//! The phases of the benchmark, which run one after the other on one cluster, and their figures.
+//! The benchmark phases, which run in sequence on one cluster, and their results.
 
 use std::array::from_fn;
 use std::collections::BTreeMap;
@@ -36,11 +36,11 @@ const SAMPLE_BLOCKS: usize = 2_048;
 const SCALED_BLOCKS: f64 = 3e9;
 /// Lifetime of claims. None expires while a scenario waits for the others.
 const CLAIM_TTL_MS: u64 = TIMEOUT.as_millis() as u64;
-/// Timeout of one attempt to claim a block, because a leader without power does not answer.
+/// Timeout of one attempt to claim a block, because a leader without power does not respond.
 const CLAIM_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Pause between two attempts to claim a block. It is short, because it adds to the measured time without writes.
 const CLAIM_RETRY_PAUSE: Duration = Duration::from_millis(10);
-/// Numbers of claimed blocks begin here, above those of all stored blocks.
+/// Claimed block numbers start here, above all stored block numbers.
 const FIRST_CLAIMED: u64 = 1 << 62;
 /// Largest number of storage nodes that claim a block after the loss of a leader.
 const CLAIMING_NODES_MAX: usize = 64;
@@ -74,13 +74,13 @@ struct MeasuredWorkload {
     cores: [f64; DIRECTORY_NODES],
 }
 
-/// The answer to a claim, and the simulated time at which it arrived.
+/// The response to a claim, and the simulated time at which it arrived.
 struct ClaimResponse {
     state: ClaimState,
     answered_at: Duration,
 }
 
-/// The simulated cluster, and the figures until now.
+/// The simulated cluster, and the results so far.
 pub(crate) struct Scenarios {
     scheduler: Scheduler,
     options: Options,
@@ -92,7 +92,7 @@ impl Scenarios {
         Self { scheduler: Scheduler::new(hosts().len(), options.cores), options, figures: Vec::new() }
     }
 
-    /// Runs all phases in order, and collects their figures in `figures`. Fails at the first phase that does not reach its
+    /// Runs all phases in order, and collects their results in `figures`. Fails at the first phase that does not reach its
     /// end.
     pub(crate) fn run(&mut self) -> anyhow::Result<()> {
         let mut disruptions = 0;
@@ -106,8 +106,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Runs a phase and prints its figures. Returns how many elections and new incarnations of nodes have occurred in it,
-    /// or 0 for a phase in which they are expected.
+    /// Runs a phase and prints its results. Returns how many elections and new incarnations of nodes have occurred in it, or
+    /// 0 for a phase in which they are expected.
     fn run_phase(&mut self, phase: &Phase) -> anyhow::Result<u64> {
         let name = phase.name;
         let counters_before = self.terms_and_incarnations();
@@ -128,7 +128,7 @@ impl Scenarios {
         Ok(disruptions)
     }
 
-    /// Starts the first node, then the other directory nodes, and then all storage nodes at once.
+    /// Starts the first node, then the other directory nodes, and then all storage nodes concurrently.
     fn form(&mut self) -> anyhow::Result<()> {
         self.start(0..1)?;
         self.start(1..DIRECTORY_NODES)?;
@@ -186,7 +186,7 @@ impl Scenarios {
     /// Measures the normal load, and the latency of the lookups of ranks and of schedulers.
     fn steady_load(&mut self) -> anyhow::Result<()> {
         load().factor = 1;
-        // Evictions begin after a few turns.
+        // Evictions start after a few turns.
         self.scheduler.run_ms(3_000);
         let samples = self.measure_writes("steady load", 3)?;
         self.record_latency(RANK_BLOCKS, &samples)?;
@@ -204,8 +204,8 @@ impl Scenarios {
     }
 
     /// Measures ten times the normal rate of lookups with all cores. Then limits each directory node to a share of the
-    /// processor time that it has used, so that it must refuse lookups, and compares five with ten times the rate: the
-    /// higher load must not lower the rate of answers. Restores the cores and the load at the end.
+    /// processor time that it has used, so that it must refuse lookups, and compares five with ten times the rate: the higher
+    /// load must not lower the response rate. Restores the cores and the load at the end.
     fn overload(&mut self) -> anyhow::Result<()> {
         load().factor = 10;
         self.scheduler.run_ms(self.pause_ms_max(1));
@@ -291,7 +291,7 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Cuts the power of all running hosts, restarts them at once, and records the time until they are ready and their
+    /// Cuts the power of all running hosts, restarts them concurrently, and records the time until they are ready and their
     /// blocks are listed.
     fn restart_all(&mut self) -> anyhow::Result<()> {
         self.stop(0..self.options.nodes);
@@ -300,8 +300,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Starts all hosts that have not run yet at once, under load. Records the time until they are ready, and the share of
-    /// lookups that succeed meanwhile.
+    /// Concurrently starts all hosts that have not run yet, under load. Records the time until they are ready, and the share
+    /// of lookups that succeed meanwhile.
     fn join(&mut self) -> anyhow::Result<()> {
         let joining = self.options.nodes..hosts().len();
         load().samples = WorkloadSamples::default();
@@ -325,8 +325,8 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Returns how many blocks of the host `node` the directory has wrong: stored blocks that it lacks, and blocks of turns
-    /// that it lists although they are not stored. Asks one directory node, which depends on `node`.
+    /// Returns how many blocks of the host `node` the directory has wrong: stored blocks that it is missing, and blocks of
+    /// turns that it lists although they are not stored. Asks one directory node, which depends on `node`.
     fn count_wrong_blocks(&self, node: usize) -> u64 {
         let reader = node % DIRECTORY_NODES;
         let stored = hosts()[node].lock().blocks.clone();
@@ -590,8 +590,8 @@ fn busiest_sender_bytes() -> u64 {
     sent_bytes.max().unwrap_or(0)
 }
 
-/// Schedules a task on a running node that claims a block which no other node claims. Returns at once, with the receiver of
-/// the answer.
+/// Schedules a task on a running node that claims a block which no other node claims. Returns immediately, with a receiver
+/// for the response.
 fn start_claim(node: usize) -> oneshot::Receiver<ClaimResponse> {
     let cluster = hosts()[node].cluster().expect("the scenario has started the node");
     let (sender, receiver) = oneshot::channel();
@@ -616,7 +616,7 @@ async fn claim(cluster: &Cluster, number: u64, claimant: &'static str) -> ClaimS
     }
 }
 
-/// Returns the share of lookups with a complete answer in time.
+/// Returns the share of lookups with a complete response in time.
 fn goodput_percent(samples: &WorkloadSamples) -> f64 {
     samples.lookup_ms.len() as f64 * 100.0 / samples.lookups.max(1) as f64
 }

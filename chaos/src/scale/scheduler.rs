@@ -1,8 +1,8 @@
 //! The event-driven scheduler: the simulated clock, and one paused runtime for each running node.
 //!
-//! A node runs only when a message has arrived or its timers are checked. It then runs until all its tasks wait, and
-//! the processor time of that step is measured. A message leaves after the whole time that the step has used until
-//! then, as on one core. The next step begins after the time of the step divided by the number of cores.
+//! A node runs only when a message has arrived or its timers are checked. It then runs until all its tasks wait, and the
+//! processor time of that step is measured. A message leaves after the whole time that the step has used until then, as on
+//! one core. The next step starts after the time of the step divided by the number of cores.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use hearth_daemon::settings::path_value;
 use hearth_text::duration::{self, TimeUnit};
 use hearth_tls::CertificateRole;
 
-/// A hundred years. The limit keeps the end of a certificate within the years that X.509 can express.
+/// A hundred years. The limit keeps certificate expiry within the years that X.509 can express.
 const DAYS_MAX: u32 = 36_500;
 
 #[derive(Debug, Subcommand)]
@@ -15,28 +15,28 @@ pub(crate) enum CertsCommand {
     /// Creates an authority: the files ca.crt and ca.key.
     #[command(after_help = "Example:\n  hearth certs init")]
     Init {
-        /// Folder for the authority. It must not have one yet.
+        /// Directory for the certificate authority. It must not contain one yet.
         #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
         authority: PathBuf,
         /// Days for which the authority is valid.
         #[arg(long, default_value_t = 3_650, value_parser = duration::whole(TimeUnit::Days, 1..=DAYS_MAX), value_name = "N")]
         days: u32,
     },
-    /// Creates a folder for --tls-dir, with a new key and its certificate. Logs identify the owner by the folder's name.
+    /// Creates a directory for --tls-dir, with a new key and its certificate. Logs identify the owner by the directory name.
     #[command(
         after_help = "Examples:\n  hearth certs issue namespace/team-a\n  hearth certs issue operator alice"
     )]
     Issue(CertificateArgs),
-    /// Replaces the certificate in a folder, and keeps its key. Running programs need no restart.
+    /// Replaces the certificate in a directory, and keeps its key. Running processes need no restart.
     #[command(after_help = "Example:\n  hearth certs renew node")]
     Renew(CertificateArgs),
-    /// Sets the authorities that folders trust, in order to replace an authority while the cluster runs.
+    /// Sets the authorities that certificate directories trust. Use it to rotate an authority while the cluster runs.
     #[command(after_help = "Example:\n  hearth certs trust --authority . --authority new node operator")]
     Trust {
-        /// Folder of an authority. Repeat it for each one; all others are no longer trusted.
+        /// Authority directory. Repeat it for each authority; all others are no longer trusted.
         #[arg(long = "authority", required = true, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
         authorities: Vec<PathBuf>,
-        /// Folders that `issue` has created.
+        /// Directories created by `issue`.
         #[arg(required = true, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "FOLDER")]
         folders: Vec<PathBuf>,
     },
@@ -48,19 +48,19 @@ pub(crate) struct CertificateArgs {
     /// The gateways of a namespace have router/NAME.
     #[arg(value_parser = parse_role)]
     pub(crate) role: CertificateRole,
-    /// Folder of the certificate. Default: the name of the role or of the namespace.
+    /// Certificate directory. Default: the role or namespace name.
     #[arg(value_hint = ValueHint::DirPath, value_parser = path_value())]
     folder: Option<PathBuf>,
-    /// Folder of the authority that signs the certificate.
+    /// Directory of the signing authority.
     #[arg(long, default_value = ".", value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
     pub(crate) authority: PathBuf,
-    /// Days for which the certificate is valid. It ends with its authority at the latest.
+    /// Certificate validity in days. The certificate expires no later than its authority.
     #[arg(long, default_value_t = 365, value_parser = duration::whole(TimeUnit::Days, 1..=DAYS_MAX), value_name = "N")]
     pub(crate) days: u32,
 }
 
 impl CertificateArgs {
-    /// Returns the folder of the certificate, or its default.
+    /// Returns the certificate directory, or its default.
     pub(crate) fn folder(&self) -> PathBuf {
         match (&self.folder, &self.role) {
             (Some(folder), _) => folder.clone(),

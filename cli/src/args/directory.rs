@@ -8,14 +8,14 @@ pub(crate) enum DirectoryCommand {
     /// Shows the directory nodes and their Raft groups.
     #[command(after_help = "Example:\n  hearth directory show")]
     Show,
-    /// Changes the number of directory nodes while the cluster serves, and waits for the end of the change.
+    /// Changes the number of directory nodes online, and waits for the change to complete.
     #[command(after_help = "Example:\n  hearth directory resize --nodes 7")]
     Resize(ResizeArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ResizeArgs {
-    /// Number of directory nodes, 3 to 9. Each holds the whole directory and answers lookups of storage nodes.
+    /// Number of directory nodes, 3 to 9. Each holds the whole directory and serves lookups from storage nodes.
     #[arg(long, value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(i64::from(*DIRECTORY_NODES.start())..=i64::from(*DIRECTORY_NODES.end())))]
     pub(crate) nodes: u32,

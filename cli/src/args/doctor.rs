@@ -34,6 +34,6 @@ pub(crate) struct DoctorArgs {
 pub(crate) enum DoctorScope {
     /// Whether this host can run the node. Contacts no other host
     Host,
-    /// The cluster of --addr, as an engine on this host reaches it. Reads no settings of a node
+    /// The cluster at --addr, as an engine on this host reaches it. Reads no node settings
     Cluster,
 }

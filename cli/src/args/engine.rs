@@ -37,14 +37,14 @@ pub(crate) struct RunArgs {
     after_help = "Examples:\n  hearth engine-config vllm -o json\n  hearth engine-config sglang --linker"
 )]
 pub(crate) struct EngineConfigArgs {
-    /// The program that gets the flags. `dynamo` is Dynamo's worker for vLLM.
+    /// The engine that receives the flags. `dynamo` is Dynamo's vLLM worker.
     #[arg(value_enum)]
     pub(crate) engine: Engine,
     #[command(flatten)]
     pub(crate) settings: EngineSettings,
 }
 
-/// A program for which Hearth has flags.
+/// An engine for which Hearth can generate flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Engine {
     Vllm,
@@ -66,11 +66,11 @@ pub(crate) struct EngineSettings {
     /// bucket.
     #[arg(long, env = "HEARTH_REVISION", help_heading = SHARING, value_name = "NAME")]
     pub(crate) revision: Option<String>,
-    /// Name of a training run. Engines of a run share blocks while they have the same weight version.
+    /// Training run name. Engines in the same run share blocks while they have the same weight version.
     #[arg(long, env = "HEARTH_RUN", help_heading = SHARING, value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Further settings and variables of the engine that do not affect blocks, separated by commas. A wrong entry causes
-    /// wrong answers.
+    /// Additional engine settings and variables that do not affect blocks, separated by commas. A wrong entry causes wrong
+    /// answers.
     #[arg(long, env = "HEARTH_HARMLESS", help_heading = SHARING, value_parser = list::of(String::from_str), value_name = "NAME")]
     pub(crate) harmless: Option<Vec<CommaList<String>>>,
 
@@ -80,7 +80,7 @@ pub(crate) struct EngineSettings {
     #[arg(long, env = "HEARTH_KV_EVENTS_PORT", help_heading = ROUTING, value_name = "[ADDRESS:]PORT")]
     #[arg(value_parser = parse_events_address)]
     pub(crate) kv_events_port: Option<SocketAddrV4>,
-    /// Name of the engine in the router's answers. Default: its address and serving port.
+    /// Engine name in router responses. Default: its address and serving port.
     #[arg(long, env = "HEARTH_INSTANCE", help_heading = ROUTING, value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Makes the engine serve requests by their priority, and not in the order of their arrival.
@@ -97,11 +97,11 @@ pub(crate) struct EngineSettings {
     #[arg(long, env = "HEARTH_SAVE_TIMEOUT_MS", help_heading = TIMEOUTS, value_parser = parse_timeout_ms, value_name = "MS")]
     pub(crate) save_timeout_ms: Option<u64>,
 
-    /// Size of vLLM's own cache in host memory. Hearth is then the tier below it.
+    /// Size of vLLM's host memory cache. Hearth becomes the tier below it.
     #[arg(long, env = "HEARTH_HOST_MEMORY", help_heading = VLLM, value_parser = parse_size, value_name = "SIZE")]
     pub(crate) host_memory: Option<u64>,
-    /// Role of the engine if prefill and decode run on separate engines. NIXL or your own connector transfers the blocks
-    /// of a request between them, and only prefill engines store blocks in Hearth.
+    /// Engine role if prefill and decode run on separate engines. NIXL or your own connector transfers a request's blocks
+    /// between them, and only prefill engines store blocks in Hearth.
     #[arg(long, env = "HEARTH_ROLE", help_heading = VLLM, value_enum)]
     pub(crate) role: Option<EngineRole>,
 
@@ -180,13 +180,13 @@ pub(crate) struct VerifyArgs {
     /// Another engine of the same model, which loads the prompt.
     #[arg(long, group = "load", value_parser = parse_engine_url, value_name = "URL")]
     pub(crate) second: Option<BaseUrl>,
-    /// Empties the engine's own cache, for all of its users, and lets it load the prompt.
+    /// Resets the engine's prefix cache, for all its users, so that the engine has to load the prompt.
     #[arg(long, group = "load")]
     pub(crate) reset_cache: bool,
     /// Lets a restarted engine load the prompt of an earlier run, which has printed the value.
     #[arg(long, group = "load", value_name = "VALUE")]
     pub(crate) resume: Option<SavedPrompt>,
-    /// Served name of the model. Default: the first one of the engine.
+    /// Served model name. Default: the engine's first model.
     #[arg(long, value_name = "NAME")]
     pub(crate) model: Option<String>,
     /// API key of the engines.

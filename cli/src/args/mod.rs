@@ -39,7 +39,7 @@ pub(crate) use tenancy::{
     PrefetchArgs, PrefetchTier, PurgeArgs, PurgeWaitArgs, RetainArgs,
 };
 
-/// The heading of the options that all commands have. It follows the headings of a command's own options.
+/// Heading for the options that all commands share. It follows the command-specific headings.
 const GLOBAL: &str = "Global options";
 
 /// Starts inference engines with Hearth, their shared KV cache, and operates its cluster.
@@ -69,7 +69,7 @@ pub(crate) struct ConnectionArgs {
     #[arg(long, global = true, help_heading = GLOBAL, env = "HEARTH_DEADLINE_MS", default_value_t = 5_000, value_name = "MS")]
     #[arg(value_parser = duration::parse_ms)]
     pub(crate) deadline_ms: u64,
-    /// Folder with ca.crt, tls.crt and tls.key, for a cluster with TLS.
+    /// Directory with ca.crt, tls.crt and tls.key, for a cluster with TLS.
     #[arg(long, global = true, help_heading = GLOBAL, env = TLS_DIR_VARIABLE, value_hint = ValueHint::DirPath, value_name = "DIR")]
     #[arg(value_parser = path_value())]
     pub(crate) tls_dir: Option<PathBuf>,
@@ -128,7 +128,7 @@ pub(crate) enum Command {
     Explain(ExplainArgs),
     /// Reports that a placed request has finished.
     Complete(CompleteArgs),
-    /// Pins blocks: no node evicts them until the pin ends. Limited by the namespace's pin quota.
+    /// Pins blocks: no node evicts them until the pin expires. Limited by the namespace's pin quota.
     Pin(PinArgs),
     /// Removes a pin.
     #[command(after_help = "Example:\n  hearth unpin 00112233445566778899aabbccddeeff")]
@@ -181,9 +181,9 @@ pub(crate) enum Command {
     /// Starts vLLM, SGLang or a worker of Dynamo with Hearth: adds the flags, merges them with yours, and replaces itself by
     /// the engine. Needs no running node.
     Run(Box<RunArgs>),
-    /// Prints the flags that `run` would add, for an engine inside another program.
+    /// Prints the flags that `run` would add, for an engine embedded in another application.
     EngineConfig(Box<EngineConfigArgs>),
-    /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
+    /// Verifies that an engine stores a new prompt, and that an engine without it loads it and produces the same output.
     Verify(VerifyArgs),
     /// Starts Claude Code or Codex with the settings for the model of a gateway. Changes no file, and needs no running node.
     Connect(ConnectArgs),
@@ -252,8 +252,8 @@ pub(crate) enum NodeCommand {
         /// Id or name of the node.
         node: String,
     },
-    /// Removes a node permanently. A running node erases its drives and then stops, and the command shows how long
-    /// that takes. Neither the node nor its data folder can join again.
+    /// Removes a node permanently. A running node erases its drives and then stops, and the command shows how long that
+    /// takes. Neither the node nor its data directory can join again.
     #[command(after_help = "Example:\n  hearth node drain 3 --wait && hearth node remove 3 --wait")]
     Remove {
         /// Id or name of the node.
@@ -313,7 +313,7 @@ fn parse_block_bytes(text: &str) -> Result<u64, String> {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  hearth recover --data-dir /var/lib/hearth")]
 pub(crate) struct RecoverArgs {
-    /// Data folder of the node.
+    /// The node's data directory.
     #[arg(long, value_hint = ValueHint::DirPath, value_parser = path_value(), value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
     /// Addresses of other nodes, like --join of hearthd. Needed if their addresses have changed.
@@ -330,7 +330,7 @@ pub(crate) enum UpgradeCommand {
     /// older builds is impossible afterwards.
     #[command(after_help = "Example:\n  hearth upgrade finalize")]
     Finalize {
-        /// The version; 0 is the newest version that the answering node supports.
+        /// The version; 0 selects the newest version that the responding node supports.
         #[arg(long, default_value_t = 0, value_name = "N")]
         version: u32,
     },
@@ -379,7 +379,7 @@ pub(crate) struct GetArgs {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  hearth locate 00112233445566778899aabbccddeeff -o json")]
 pub(crate) struct LocateArgs {
-    /// Requires an answer that reflects all earlier acknowledged writes. Fails if that takes too long.
+    /// Requires a response that reflects all earlier acknowledged writes. Fails if that takes too long.
     #[arg(long)]
     pub(crate) linearizable: bool,
     /// Prefix hashes of the blocks, in chain order.
@@ -391,11 +391,11 @@ pub(crate) struct LocateArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct LayoutArgs {
-    /// Id of the blocks' layout (`Layout.id` of the Python package), in hexadecimal digits.
+    /// Block layout id (`Layout.id` in the Python package), in hexadecimal.
     #[arg(long, value_name = "HEX", conflicts_with = "model")]
     layout: Option<LayoutId>,
-    /// Served name of a model: the blocks are the segments of its newest layout. A layout for blocks that belong to no
-    /// engine is derived from any other name.
+    /// Served model name: the blocks are segments in the model's newest layout. Any other name derives a layout for blocks
+    /// that belong to no engine.
     #[arg(long, default_value = RAW_MODEL, value_name = "NAME")]
     model: String,
     /// The segments of the served model, once it is known to be one.
@@ -407,7 +407,7 @@ pub(crate) struct LayoutArgs {
 const RAW_MODEL: &str = "raw";
 
 impl LayoutArgs {
-    /// Returns the name of `--model`, which may be that of a served model. `None` with `--layout` or the default name.
+    /// Returns the `--model` value, which may name a served model. `None` with `--layout` or the default name.
     pub(crate) fn model(&self) -> Option<&str> {
         if self.layout.is_some() || self.model == RAW_MODEL {
             return None;
@@ -415,8 +415,8 @@ impl LayoutArgs {
         Some(&self.model)
     }
 
-    /// Selects the segments of a served model, and replaces `hashes` by the prefix hashes of their blocks. Each stored part
-    /// of a segment is a block, so each hash is repeated for each part.
+    /// Selects a served model's segments, and replaces `hashes` with their blocks' prefix hashes. Each stored segment part is
+    /// a block, so each hash is repeated once per part.
     pub(crate) fn select_segments(
         &mut self,
         segments: KeySeries,

@@ -1,6 +1,6 @@
-//! The text of `hearth --help`, which lists the commands in groups. clap itself has only one list.
+//! The `hearth --help` text, which lists the commands in groups. clap itself supports only one list.
 
-/// The heading of each group, with the name and a short summary of its commands.
+/// Each group's heading, with the names and short summaries of its commands.
 const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     (
         "Engines and agents",
@@ -77,7 +77,7 @@ pub(super) fn help_template() -> String {
     template + "\nGlobal options:\n{options}{after-help}"
 }
 
-/// Returns the end of the help.
+/// Returns the help footer.
 pub(super) fn after_help() -> String {
     let examples =
         "Examples:\n  hearth run -- vllm serve Qwen/Qwen3-8B\n  hearth status\n  hearth doctor --help";

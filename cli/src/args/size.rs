@@ -44,10 +44,10 @@ pub(crate) struct SizeArgs {
     /// Number of sessions that are active at the same time.
     #[arg(long, value_parser = positive(), value_name = "N")]
     sessions: Option<u32>,
-    /// Mean length of a session at its end, without the prefix that all sessions share.
+    /// Mean final session length, excluding the prefix that all sessions share.
     #[arg(long, value_parser = positive(), value_name = "TOKENS")]
     context_tokens: Option<u32>,
-    /// Time for which the blocks of a session stay after its end.
+    /// How long a session's blocks are kept after the session ends.
     #[arg(long, default_value_t = 3_600, value_parser = duration::whole(TimeUnit::Seconds, 0..=u32::MAX), value_name = "SECONDS")]
     pub(crate) retention_seconds: u32,
     /// Mean duration of a session.
@@ -59,19 +59,19 @@ pub(crate) struct SizeArgs {
     /// Share of requests whose context the engine no longer has, and loads from Hearth.
     #[arg(long, default_value_t = 25, value_parser = value_parser!(u8).range(0..=100), value_name = "PERCENT")]
     pub(crate) reload_percent: u8,
-    /// Share of the active sessions that fits into the memory of the nodes. The others are read from disk.
+    /// Share of active sessions that fits in node memory. The others are read from disk.
     #[arg(long, default_value_t = 25, value_parser = value_parser!(u8).range(0..=100), value_name = "PERCENT")]
     pub(crate) memory_percent: u8,
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = positive().range(1..=NODES_MAX as i64), value_name = "N")]
     pub(crate) nodes: u32,
-    /// Processors of each host. A node runs threads on all of them.
+    /// Processors per host. A node runs threads on all of them.
     #[arg(long, default_value_t = 192, value_parser = positive(), value_name = "N")]
     pub(crate) cpus: u32,
     /// Copies of each block.
     #[arg(long, default_value_t = 1, value_parser = positive().range(1..=i64::from(REPLICAS_MAX)), value_name = "N")]
     pub(crate) replicas: u32,
-    /// Tokens in a block, such as --page-size of SGLang. The default is a segment of vLLM.
+    /// Tokens per block, such as SGLang's --page-size. The default is one vLLM segment.
     #[arg(long, value_parser = positive(), value_name = "TOKENS")]
     pub(crate) block_tokens: Option<u32>,
     #[command(flatten)]
@@ -99,7 +99,7 @@ impl SizeArgs {
 #[command(next_help_heading = "Model")]
 #[command(group = ArgGroup::new("source").args(["model_config", "layers", "bytes_per_token"]))]
 pub(crate) struct ModelArgs {
-    /// The config.json of the model, in the format of Hugging Face.
+    /// The model's config.json, in Hugging Face format.
     #[arg(long, value_hint = ValueHint::FilePath, value_parser = path_value(), value_name = "FILE")]
     pub(crate) model_config: Option<PathBuf>,
     /// Number of layers, instead of --model-config.
@@ -120,7 +120,7 @@ pub(crate) struct ModelArgs {
     /// Size of a number in the KV cache: 2 for bfloat16 and float16, 1 for FP8.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..=4), value_name = "BYTES")]
     pub(crate) value_bytes: u8,
-    /// Tensor-parallel ranks of an engine. Each distinct shard is a block of its own.
+    /// Tensor-parallel ranks per engine. Each distinct shard is a separate block.
     #[arg(long, default_value_t = 1, value_parser = positive(), value_name = "N")]
     pub(crate) tensor_parallel: u32,
 }

@@ -27,18 +27,19 @@ pub(crate) enum NamespaceCommand {
 #[command(group = clap::ArgGroup::new("blocks").required(true))]
 #[command(after_help = "Examples:\n  hearth purge --model llama\n  hearth purge --status")]
 pub(crate) struct PurgeArgs {
-    /// Revokes and erases all that engines with this served name have stored, and lists the engines whose own caches must
-    /// be emptied. Other names of the same weights are affected too.
+    /// Revokes and erases everything that engines with this served name have stored, and lists the engines whose prefix
+    /// caches must be reset. Other names for the same weights are affected too.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) model: Option<String>,
     /// Like --model, for all engines of the namespace.
     #[arg(long, group = "blocks")]
     pub(crate) all_models: bool,
-    /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`, in all namespaces.
-    /// Clients can store the blocks again.
+    /// Erases all layouts with this `Layout.model` (Python package) or this --model (`put`), in all namespaces. Clients can
+    /// store the blocks again.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) layout_model: Option<String>,
-    /// Erases one layout (`Layout.id` of the Python package). With that of an engine, it erases all layouts of its weights.
+    /// Erases one layout (`Layout.id` in the Python package). For an engine's layout, erases all layouts with the same
+    /// weights.
     #[arg(long, value_name = "HEX", group = "blocks")]
     pub(crate) layout: Option<LayoutId>,
     /// Erases nothing, and shows the earlier purges and the engines that must be emptied. The exit status is 1 while a
@@ -82,7 +83,7 @@ pub(crate) struct NamespacePutArgs {
     /// 24h. At most 30 days; 0 is never.
     #[arg(long, value_parser = with_zero_as("none", duration::parse_seconds), value_name = "SECONDS")]
     pub(crate) max_age: Option<u64>,
-    /// Number of replicas of each block; 0 uses the cluster policy.
+    /// Replicas per block; 0 uses the cluster policy.
     #[arg(long, value_parser = with_zero_as("policy", str::parse::<u32>))]
     pub(crate) replicas: Option<u32>,
 }
@@ -93,10 +94,10 @@ pub(crate) struct PinArgs {
     /// Prefix hashes of the blocks, in chain order.
     #[arg(required = true, value_name = "HASH")]
     pub(crate) hashes: Vec<PrefixHash>,
-    /// Seconds until the pin ends, unless it is renewed.
+    /// Seconds until the pin expires, unless it is renewed.
     #[arg(long, default_value_t = 3_600, value_parser = duration::parse_seconds, value_name = "SECONDS")]
     pub(crate) ttl: u64,
-    /// Id of the pin. Default: a digest of the blocks, so that pinning them again renews the pin.
+    /// Pin id. Default: a digest of the blocks, so that pinning them again renews the pin.
     #[arg(long, value_name = "HEX")]
     pub(crate) id: Option<PinId>,
     #[command(flatten)]
@@ -166,7 +167,7 @@ pub(crate) enum PolicyCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "Example:\n  hearth policy set --replicas 2 --transfer-rate 2GiB")]
 pub(crate) struct PolicySetArgs {
-    /// Number of replicas of each block, each on its own node; 0 is the same as 1.
+    /// Replicas per block, each on a different node; 0 is the same as 1.
     #[arg(long)]
     pub(crate) replicas: Option<u32>,
     /// Bytes per second that each node may send to other nodes: replicas, repairs, drains, moves, popular copies and

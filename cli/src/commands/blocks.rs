@@ -24,9 +24,9 @@ const PUT_BATCH_BYTES: usize = 32 << 20;
 /// Size of the first buffer for a block. It grows until the block fits.
 const BUFFER_BYTES_FIRST: usize = 1 << 20;
 
-/// Lets a command address the blocks that engines have stored. If `--model` is the name under which engines serve a
-/// model, `layout` becomes that model's newest layout, and `hashes` become the prefix hashes of the blocks of the named
-/// segments. Otherwise nothing changes.
+/// Lets a command address the blocks that engines have stored. If `--model` is the name under which engines serve a model,
+/// `layout` becomes that model's newest layout, and `hashes` become the block prefix hashes for the named segments. Otherwise
+/// nothing changes.
 pub(crate) async fn select_served_model(
     client: &Client,
     layout: &mut LayoutArgs,
@@ -126,7 +126,7 @@ async fn is_without_disks(client: &Client) -> bool {
     }
 }
 
-/// Returns the prefix hash of each block: those of `--hash`, or else digests of the content.
+/// Returns each block's prefix hash: the `--hash` values, or else content digests.
 fn prefix_hashes(args: &PutArgs, blocks: &[PutBlock]) -> anyhow::Result<Vec<PrefixHash>> {
     let block_count = blocks.len();
     if block_count > CHAIN_BLOCKS_MAX {
@@ -148,7 +148,7 @@ fn prefix_hashes(args: &PutArgs, blocks: &[PutBlock]) -> anyhow::Result<Vec<Pref
     Ok(args.hashes.clone())
 }
 
-/// Returns for each block a digest of all content up to the end of that block.
+/// Returns, for each block, a digest of all content up to and including that block.
 fn content_hashes(blocks: &[PutBlock]) -> anyhow::Result<Vec<PrefixHash>> {
     let mut hashes = Vec::new();
     let mut prefix_digest = [0u8; 32];
@@ -245,8 +245,8 @@ pub(crate) async fn get(client: &Client, format: OutputFormat, args: GetArgs) ->
     Ok(ExitStatus::Done)
 }
 
-/// Reads the block at `index` in the chain of a `lookup`. The size of the block is unknown, so the read is repeated with
-/// a larger buffer until the block fits.
+/// Reads the block at `index` in the `lookup` chain. The block size is unknown, so the read is retried with a larger buffer
+/// until the block fits.
 async fn fetch(client: &Client, lookup: &LookupResult, index: usize) -> anyhow::Result<GetResult> {
     let mut buffer_bytes = BUFFER_BYTES_FIRST;
     loop {

@@ -9,7 +9,7 @@ use crate::args::{OutputFormat, ProbeArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Shortest time limit of a measurement, also with a shorter `--deadline-ms`, because each consists of several calls.
+/// Minimum measurement timeout, even with a shorter `--deadline-ms`, because each measurement makes several calls.
 const MEASUREMENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// Measures every transport to each node. Fails if an available transport does not work.

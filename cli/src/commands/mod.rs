@@ -1,4 +1,4 @@
-//! Implementations of the commands. Each prints its result and returns the exit status.
+//! Command implementations. Each prints its result and returns the exit status.
 
 mod blocks;
 mod certs;

@@ -17,8 +17,8 @@ use crate::output;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the progress may be unavailable before waiting fails. It has to cover the election of a leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long `node remove` without `--wait` waits for the first estimate of the erasure's duration. The node passes on its
-/// votes and removes its blocks before it can measure the rate of its drives.
+/// How long `node remove` without `--wait` waits for the first erasure time estimate. The node hands its voter roles to other
+/// nodes and removes its blocks before it can measure its drives' speed.
 const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first command version with which a cluster records that a removed node has erased its drives.
 const DRIVE_REPORTS_VERSION: u32 = 2;
@@ -106,8 +106,8 @@ async fn remove_node(
     Ok(if wait && !is_unlisted { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
-/// Polls the erasure of a removed node until it ends or the node stops responding, or without `wait` until its duration
-/// is known. Prints the progress to standard error meanwhile. Returns `None` if the cluster no longer lists the node.
+/// Polls a removed node's erasure until it completes or the node stops responding, or without `wait` until its duration is
+/// known. Prints the progress to standard error meanwhile. Returns `None` if the cluster no longer lists the node.
 async fn follow_erasure(client: &Client, node: NodeId, wait: bool) -> anyhow::Result<Option<UnerasedNode>> {
     let started = Instant::now();
     let mut last_progress = String::new();
@@ -156,7 +156,7 @@ async fn describe_erasure(
     }
 }
 
-/// Prints the result of a change of a node: `changed` in JSON, and otherwise a sentence that ends with `text`.
+/// Prints the result of a node change: `changed` in JSON, and otherwise a sentence that ends with `text`.
 fn print_change(format: OutputFormat, node_id: u64, changed: bool, text: &str) -> anyhow::Result<()> {
     if format == OutputFormat::Json {
         return output::print_json(&json!({ "node_id": node_id, "changed": changed }));
@@ -182,7 +182,7 @@ async fn wait_until_drained(client: &Client, format: OutputFormat, node_id: u64)
                     output::print_line(format_args!("node {node_id}: {}", describe_remaining(drain)));
                 }
             }
-            // The node that answers may learn of the drain a little later.
+            // The responding node may see the drain a little later.
             None if !was_listed && started.elapsed() < PROGRESS_TIMEOUT => {}
             None => bail!("the drain of node {node_id} was cancelled"),
         }

@@ -1,4 +1,4 @@
-//! Output of the bytes of a get. A file is written completely or not at all.
+//! Output for the bytes that a get returns. A file is written completely or not at all.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -80,8 +80,8 @@ impl Sink {
         Ok(())
     }
 
-    /// Ends the output early because blocks are missing, and deletes the temporary file. Returns a text for the user that
-    /// describes the state of the destination.
+    /// Aborts the output because blocks are missing, and deletes the temporary file. Returns a message that describes the
+    /// destination's state.
     pub(super) fn abandon(self) -> String {
         match self {
             Self::TempFile { path, .. } if path.exists() => format!("{} was left unchanged", path.display()),

@@ -1,4 +1,4 @@
-//! Calls that change blocks on all nodes that store them: removal, demotion, and the frames of a retention.
+//! Calls that change blocks on all nodes that store them: removal, demotion, and retention frames.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub enum ChangeResult {
     Changed,
     /// No node stores the block.
     NotStored,
-    /// A node that may store the block did not answer, or no node knew the replicas. It is safe to repeat the call
+    /// A node that may store the block did not respond, or no node knew the replicas. It is safe to repeat the call
     /// (INV-IDEMPOTENT).
     Unknown,
 }
@@ -70,7 +70,7 @@ impl BlockChanger {
     pub(crate) async fn demote(&self, chain: &Chain, timeout: Option<Duration>) -> Vec<ChangeResult> {
         let deadline = self.config.deadline_after(timeout);
         let lookup = self.locator.locate(chain, halfway_to(deadline)).await;
-        // If no node has answered the lookup, a block without known replicas may still be stored.
+        // If no node responded to the lookup, a block without known replicas may still be stored.
         let default_result =
             if lookup.is_complete() { ChangeResult::NotStored } else { ChangeResult::Unknown };
         self.change(&lookup, BlockChange::Demote, default_result, deadline).await
@@ -146,8 +146,8 @@ impl BlockChanger {
         self.send_change(&peer, &keys, change, deadline).await
     }
 
-    /// Sends a change to one node, and returns its statuses in the order of `keys`. The error is the status of a request
-    /// that has failed as a whole. Records the outcome in the health of the node.
+    /// Sends a change to one node, and returns its statuses in the order of `keys`. The error is the status of a request that
+    /// has failed as a whole. Records the outcome in the node's health.
     pub(super) async fn send_change(
         &self,
         peer: &Arc<DataPeer>,
@@ -185,8 +185,8 @@ impl BlockChanger {
 }
 
 impl ChangeResult {
-    /// Combines the result of a block so far with the status from one more of its nodes. One node that fails makes the
-    /// result `Unknown` for good, because that node may still have an unchanged replica.
+    /// Merges the status from one more node into a block's result. A single failed node makes the result permanently
+    /// `Unknown`, because that node may still have an unchanged replica.
     fn merge(self, status: BlockStatus) -> Self {
         if self == Self::Unknown {
             return Self::Unknown;

@@ -1,4 +1,4 @@
-//! Calls that examine a client's view of its cluster: failures, transports and the freshness of lookups.
+//! Calls that examine a client's view of its cluster: failures, transports and lookup freshness.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,8 +43,8 @@ impl Diagnostics {
         }
     }
 
-    /// Returns why the client has paused its calls to nodes: the latest failure of each service of a node that has not
-    /// answered since that failure.
+    /// Returns why the client has paused its calls to nodes: the latest failure of each node service that has not responded
+    /// since.
     pub fn failures(&self) -> Vec<NodeFailure> {
         self.topology.current_failures()
     }
@@ -56,11 +56,11 @@ impl Diagnostics {
 
     /// Measures the latency and throughput of every transport to each node that is up.
     ///
-    /// The nodes are measured one after the other, so that they do not compete for this client's bandwidth.
-    /// The blocks that the probe stores are removed afterwards.
+    /// The nodes are measured sequentially, so that they do not compete for this client's bandwidth. The blocks that the
+    /// probe stores are removed afterwards.
     ///
     /// # Errors
-    /// As [`crate::Admin::nodes`]. The error of a single transport is in its [`TransportProbe::speed`].
+    /// As [`crate::Admin::nodes`]. A single transport's error is in its [`TransportProbe::speed`].
     pub async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
         let nodes = self.discovery.nodes().await?.nodes;
         Ok(self.transports.probe(nodes, options).await)
@@ -69,11 +69,11 @@ impl Diagnostics {
     /// Sends a block from a GPU to a node and back, and returns the path that loads over this transport take. RDMA and TCP
     /// are tested with a node on another host, if the cluster has one. The result is `None` if no such node has the transport.
     ///
-    /// The rates of the paths are afterwards in [`crate::Gpu::paths`]. GPUDirect is disabled if it fails while host memory
-    /// works, or if it is much slower.
+    /// The measured path rates are then available in [`crate::Gpu::paths`]. GPUDirect is disabled if it fails while host
+    /// memory works, or if it is much slower.
     ///
     /// # Errors
-    /// As [`crate::Admin::nodes`]. The error of the transport is inside the result.
+    /// As [`crate::Admin::nodes`]. A transport error is inside the result.
     pub async fn probe_gpu(
         &self,
         probe: &GpuProbe,
@@ -82,8 +82,8 @@ impl Diagnostics {
         Ok(self.gpus.probe(&nodes, probe).await)
     }
 
-    /// Connects to a node over each transport that both ends support, within the default deadline, and transfers no
-    /// blocks. The results are in the order of preference: calls use the first transport that works.
+    /// Connects to a node over each transport that both ends support, within the default deadline, and transfers no blocks.
+    /// The results are in preference order: calls use the first transport that works.
     pub async fn check_transports(&self, node: &v1::Node) -> Vec<(TransportKind, Result<(), ProbeError>)> {
         self.transports.check_transports(node).await
     }
@@ -92,7 +92,7 @@ impl Diagnostics {
     ///
     /// # Errors
     /// [`LookupError`], by the deadline: retry, or use [`crate::Client::lookup`]. An engine should use
-    /// [`crate::Client::lookup`], because an answer in time is worth more to it than a fresh one.
+    /// [`crate::Client::lookup`], because it needs a timely response more than a fresh one.
     pub async fn lookup_fresh(
         &self,
         chain: &Chain,

@@ -1,4 +1,4 @@
-//! The test of one transport between a GPU and a node: a block travels there and back, and its paths are measured.
+//! Transport test between a GPU and a node: a block makes a round trip, and its paths are measured.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -119,7 +119,8 @@ impl GpuProber {
             || socket_dir.is_some_and(|dir| socket_path(dir, &peer.address).exists())
     }
 
-    /// Tests a transport with one node, and returns the path that loads take; `None` if either end lacks the transport.
+    /// Tests a transport with one node, and returns the path that loads take; `None` if either end does not support the
+    /// transport.
     ///
     /// If the block arrives through host memory but not through GPUDirect, this disables GPUDirect for the GPU.
     async fn probe_node(&self, node: &v1::Node, probe: &GpuProbe) -> Option<Result<GpuPath, ProbeError>> {
@@ -154,7 +155,7 @@ impl GpuProber {
     /// Sends a block to a node and back over each connection that loads would use. Returns the first failed transfer, or
     /// else the path of the last transfer.
     ///
-    /// A failure to connect is returned only if no connection opens. The result is `None` if either end lacks the
+    /// A failure to connect is returned only if no connection opens. The result is `None` if either end does not support the
     /// transport.
     async fn probe_connections(
         &self,
@@ -188,8 +189,8 @@ impl GpuProber {
     }
 }
 
-/// Whether a NIC that cannot reach the GPU could cause this status. Such a NIC damages the block, ends the connection, or never
-/// completes its write.
+/// Whether a NIC that cannot reach the GPU could cause this status. Such a NIC corrupts the block, closes the connection, or
+/// never completes its write.
 fn may_be_fault_of_gpudirect(status: BlockStatus) -> bool {
     matches!(
         status,
@@ -272,8 +273,8 @@ impl ProbeBlock<'_> {
         Ok(completion.buffer.gpu_path().expect("the block has reached the GPU"))
     }
 
-    /// Measures the rate of `path` in several rounds of loads, and records the best rate in the paths of the GPU. If
-    /// `path` is GPUDirect, also measures RDMA through host memory, and disables GPUDirect if host memory is much faster.
+    /// Measures the rate of `path` over several load rounds, and records the best rate in the GPU's paths. If `path` is
+    /// GPUDirect, also measures RDMA through host memory, and disables GPUDirect if host memory is much faster.
     async fn measure(&self, path: GpuPath) -> Result<(), ProbeError> {
         let mut rate: f64 = 0.0;
         // This stays zero unless `path` is GPUDirect.
@@ -284,7 +285,7 @@ impl ProbeBlock<'_> {
             let round_rate = self.measure_round(path, block_count).await?;
             rate = rate.max(round_rate);
             let elapsed = started.elapsed();
-            // The paths take turns, so that other traffic affects both.
+            // The paths alternate, so that other traffic affects both.
             if path == GpuPath::GpuDirect {
                 let round_host_rate = self.measure_round(GpuPath::RdmaHost, block_count).await?;
                 host_rate = host_rate.max(round_host_rate);

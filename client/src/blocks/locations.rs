@@ -1,4 +1,4 @@
-//! The locations of all blocks of a load, which its gets share instead of asking the directory again.
+//! The locations of all blocks in a load. The load's gets share them instead of querying the directory again.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::chain::Chain;
 pub struct BlockLocations {
     /// One lookup for each [`LOOKUP_BLOCKS_MAX`] keys.
     lookups: Vec<LookupResult>,
-    /// The position of each key among the keys of all lookups.
+    /// Each key's position among all looked-up keys.
     positions: HashMap<BlockKey, usize>,
 }
 
@@ -29,8 +29,8 @@ impl BlockLocations {
         Self { lookups, positions: keys.iter().copied().zip(0..).collect() }
     }
 
-    /// Returns the lookup of some of the blocks, for [`Client::get`](crate::Client::get). The result is `None` if `chain`
-    /// has a block that is not part of the load.
+    /// Returns the lookup result for a subset of the blocks, for [`Client::get`](crate::Client::get). The result is `None` if
+    /// `chain` has a block that is not part of the load.
     pub fn lookup_of(&self, chain: &Chain) -> Option<LookupResult> {
         let mut blocks = Vec::with_capacity(chain.len());
         for key in chain.keys() {

@@ -1,6 +1,6 @@
-//! Lookup of the nodes that store the blocks of a chain.
+//! Lookup of the nodes that store a chain's blocks.
 //!
-//! Nodes are asked one after the other until one answers.
+//! Nodes are tried in order until one responds.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -22,7 +22,7 @@ use crate::nodes::{ControlPeer, RecentMisses, Topology};
 use crate::rpc::{CallFailure, Discovery, PeerCaller, RetryPolicy, record_read_failure};
 use crate::trace::{self, current_trace, with_trace};
 
-/// Longest wait for a detached local node after the cluster has answered. That node may have stopped responding too.
+/// Longest wait for a detached local node after the cluster has responded. That node may have stopped responding too.
 const DETACHED_NODE_WAIT: Duration = Duration::from_millis(50);
 
 /// One stored replica of a block.
@@ -39,19 +39,18 @@ pub struct Replica {
 /// The required freshness of a lookup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Freshness {
-    /// Any age: the node answers from its own copy of the directory. [`LookupSource::staleness`] is the age
-    /// limit.
+    /// Any age: the node responds from its local directory replica. [`LookupSource::staleness`] is the age limit.
     #[default]
     Any,
-    /// Reflects the log of each of these groups up to at least this index, such as [`LookupSource::applied`]
-    /// of an earlier answer.
+    /// Reflects each listed group's log up to at least the given index, such as [`LookupSource::applied`] from an earlier
+    /// response.
     AtLeast(Vec<(GroupId, LogIndex)>),
     /// Reflects every write that was acknowledged before the lookup started.
     Linearizable,
 }
 
 impl Freshness {
-    /// Returns the field `freshness` of a lookup request, which is absent if the answer may have any age.
+    /// Returns the lookup request's `freshness` field, which is absent if the response may have any age.
     fn to_wire(&self) -> Option<v1::Freshness> {
         let kind = match self {
             Self::Any => return None,
@@ -66,13 +65,13 @@ impl Freshness {
     }
 }
 
-/// Consecutive keys of a call of [`Client::lookup_runs`](crate::Client::lookup_runs).
+/// Consecutive keys in a call to [`Client::lookup_runs`](crate::Client::lookup_runs).
 #[derive(Debug, Clone)]
 pub struct LookupRun {
     /// The keys, in the order of their chain.
     pub keys: Vec<BlockKey>,
     /// If above 1, each key stands for this many consecutive [parts](BlockKey::part) of its segment. Its replicas are those
-    /// of a missing part, or else of a part on the slowest tier, so they are of no use for a get.
+    /// of a missing part, or else of a part on the slowest tier, so they cannot be used for a get.
     pub parts: u16,
     /// Whether the lookup counts as a use of the stored blocks, which delays their eviction.
     pub is_use: bool,
@@ -82,7 +81,7 @@ pub struct LookupRun {
 }
 
 impl LookupRun {
-    /// Returns the run of the blocks of a get or a put.
+    /// Returns the run for the blocks in a get or a put.
     pub fn of_transfer(keys: &[BlockKey]) -> Self {
         Self { keys: keys.to_vec(), parts: 1, is_use: true, is_transfer: true }
     }
@@ -102,28 +101,28 @@ impl LookupRun {
 pub struct LookupResult {
     pub(super) chain: Chain,
     pub(super) replicas: Vec<Vec<Replica>>,
-    /// For the lookup of a put: the parts that the answering node has no space for.
+    /// For a put lookup: the parts that the responding node has no space for.
     pub(super) overflow: Vec<v1::PutOverflow>,
-    /// For a lookup that counts as a use: the payload bytes of new blocks that the answering node takes without directing
-    /// some to other nodes.
+    /// For a lookup that counts as a use: the new payload bytes that the responding node accepts without redirecting some to
+    /// other nodes.
     put_space_bytes: u64,
     source: Result<LookupSource, LookupError>,
-    /// Whether the directory has answered, so that a block without a replica is not stored.
+    /// Whether the directory responded, so that a block without a replica is not stored.
     is_complete: bool,
-    /// Whether blocks of the client's own node may have further replicas that are not listed.
+    /// Whether blocks on the local node may have more replicas that are not listed.
     pub(super) prefers_local_node: bool,
     trace: Option<TraceParent>,
 }
 
-/// The node that answered, and the freshness of its answer.
+/// The responding node, and how fresh its response is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LookupSource {
-    /// The node that answered.
+    /// The node that responded.
     pub node: NodeId,
-    /// The applied log index of each directory group that the answer is based on.
+    /// The applied log index of each directory group that the response is based on.
     pub applied: Vec<(GroupId, LogIndex)>,
-    /// Maximum age of the answer, as far as the node knows; `None` if the node has not been in contact with a
-    /// leader since its start.
+    /// Maximum response age, as far as the node knows; `None` if the node has not been in contact with a leader since it
+    /// started.
     pub staleness: Option<Duration>,
 }
 
@@ -133,34 +132,33 @@ impl LookupResult {
         &self.chain
     }
 
-    /// The replicas of each block, in chain order. An empty list is a miss.
+    /// Each block's replicas, in chain order. An empty list is a miss.
     pub fn replicas(&self) -> &[Vec<Replica>] {
         &self.replicas
     }
 
-    /// Number of consecutive blocks, from the start of the chain, that have a replica.
+    /// Number of leading blocks in the chain that have a replica.
     pub fn held_prefix(&self) -> usize {
         self.replicas.iter().take_while(|replicas| !replicas.is_empty()).count()
     }
 
-    /// The source of the answer; `None` if no node answered in time. Every block is a miss then.
+    /// The response's source; `None` if no node responded in time, in which case every block is a miss.
     pub fn source(&self) -> Option<&LookupSource> {
         self.source.as_ref().ok()
     }
 
-    /// Whether a block without a replica is known not to be stored. That is false if no node has answered, and if the
-    /// answering node could not reach the directory and has listed only its own blocks.
+    /// Whether a block without a replica is known not to be stored. False if no node responded, or if the responding node
+    /// could not reach the directory and listed only its own blocks.
     pub fn is_complete(&self) -> bool {
         self.is_complete
     }
 
-    /// The reason why no node answered; `None` if one did. The error of a node that refuses this client
-    /// states the fix.
+    /// Why no node responded; `None` if one did. If a node refuses this client, the error states the fix.
     pub fn error(&self) -> Option<&LookupError> {
         self.source.as_ref().err()
     }
 
-    /// The trace of the lookup and of its gets, whose id is in the logs of this client and of the nodes.
+    /// The trace shared by the lookup and its gets. Its id appears in the client and node logs.
     pub fn trace(&self) -> Option<TraceParent> {
         self.trace
     }
@@ -189,7 +187,7 @@ impl LookupResult {
         self
     }
 
-    /// Returns the result of a lookup that no node has answered, in which every block is a miss.
+    /// Returns an all-miss result, for a lookup to which no node responded.
     fn from_error(chain: &Chain, error: LookupError, trace: Option<TraceParent>) -> Self {
         let replicas = vec![Vec::new(); chain.len()];
         Self {
@@ -223,14 +221,14 @@ impl BlockLocator {
         }
     }
 
-    /// Looks up a chain that an engine needs, which counts as a use and delays the eviction of its blocks. Remembers the
-    /// misses, so that their put needs no second lookup. If no node answers, every block is a miss.
+    /// Looks up a chain that an engine needs, which counts as a use and delays its blocks' eviction. Remembers the misses, so
+    /// that their put needs no second lookup. If no node responds, every block is a miss.
     pub(crate) async fn lookup(&self, chain: &Chain, deadline: Instant) -> LookupResult {
         let run = LookupRun { keys: chain.keys().to_vec(), parts: 1, is_use: true, is_transfer: false };
         self.send_runs(chain, &[run], None, deadline).await
     }
 
-    /// Looks up the keys of all `runs` in one call, in which the own node answers for its blocks without the directory.
+    /// Looks up the keys of all `runs` in one call, in which the local node resolves its blocks without the directory.
     pub(crate) async fn lookup_runs(
         &self,
         runs: &[LookupRun],
@@ -242,7 +240,7 @@ impl BlockLocator {
         Ok(self.send_runs(&chain, runs, self.topology.local_node(), deadline).await)
     }
 
-    /// Looks up `chain`, which has the keys of `runs`. If no node answers, every block is a miss.
+    /// Looks up `chain`, which has the keys of `runs`. If no node responds, every block is a miss.
     async fn send_runs(
         &self,
         chain: &Chain,
@@ -257,20 +255,20 @@ impl BlockLocator {
         };
         let mut lookup = self.lookup_or_miss(chain, request, deadline).await;
         lookup.prefers_local_node = preferred_node.is_some();
-        // The miss of a segment does not show which of its parts a put may skip.
+        // A segment miss does not show which of its parts a put may skip.
         if runs.iter().all(|run| run.is_use && run.parts <= 1) {
             self.remember_misses(&lookup);
         }
         lookup
     }
 
-    /// Looks a chain up without counting that as a use of its blocks. If no node answers, every block is a miss.
+    /// Looks up a chain without counting a use of its blocks. If no node responds, every block is a miss.
     pub(crate) async fn locate(&self, chain: &Chain, deadline: Instant) -> LookupResult {
         self.lookup_or_miss(chain, self.lookup_request(chain), deadline).await
     }
 
-    /// Looks a chain up with the given freshness, without counting that as a use of its blocks. Fails if no node gives
-    /// such an answer by `deadline`.
+    /// Looks up a chain with the given freshness, without counting a use of its blocks. Fails if no node returns a fresh
+    /// enough response by `deadline`.
     pub(crate) async fn lookup_fresh(
         &self,
         chain: &Chain,
@@ -282,14 +280,14 @@ impl BlockLocator {
         self.send_lookup(chain, request, deadline).await
     }
 
-    /// Returns the request for a lookup that accepts an answer of any age, and does not count as a use.
+    /// Returns the request for a lookup that accepts a response of any age, and does not count as a use.
     fn lookup_request(&self, chain: &Chain) -> v1::LookupBlocksRequest {
         // Each lookup also reports the nodes that this client finds slow, so that operators can see them.
         let slow_node_ids = self.topology.slow_nodes(Instant::now());
         v1::LookupBlocksRequest { keys: chain.wire_keys(), slow_node_ids, ..Default::default() }
     }
 
-    /// Sends the lookup of `chain`. Without an answer, every block is a miss.
+    /// Sends the lookup for `chain`. Without a response, every block is a miss.
     async fn lookup_or_miss(
         &self,
         chain: &Chain,
@@ -303,8 +301,8 @@ impl BlockLocator {
         }
     }
 
-    /// Sends the lookup of `chain`, and starts a background refresh of the list of nodes if that list is old. If the node on
-    /// this host is detached, a lookup of any age goes to that node too, because no other node lists its blocks.
+    /// Sends the lookup for `chain`, and starts a background refresh if the node list is stale. If the node on this host is
+    /// detached, a lookup that accepts any age goes to that node too, because no other node lists its blocks.
     async fn send_lookup(
         &self,
         chain: &Chain,
@@ -321,7 +319,7 @@ impl BlockLocator {
         }
     }
 
-    /// Sends a lookup to the cluster and to the detached `local_node` concurrently, and merges their answers.
+    /// Sends a lookup to the cluster and to the detached `local_node` concurrently, and merges their responses.
     async fn ask_with_detached_node(
         &self,
         chain: &Chain,
@@ -333,7 +331,7 @@ impl BlockLocator {
         let local_request = v1::LookupBlocksRequest { is_local_only: true, ..request.clone() };
         let local_call =
             self.peers.call_peer(local_peer, local_request, deadline, &request_lookup, |peer, result| {
-                // The nodes in the answer are ignored, because the list of a detached node is outdated.
+                // The nodes in the response are ignored, because a detached node's list is stale.
                 let answer = result.map_err(|failure| record_read_failure(peer, failure)).ok()?;
                 let is_valid = answer.node_id == local_node.0 && answer.blocks.len() == chain.len();
                 is_valid.then(|| parse_lookup(chain, answer))
@@ -353,7 +351,7 @@ impl BlockLocator {
         }
     }
 
-    /// Sends the lookup of `chain` to one node after the other, and returns the first valid answer.
+    /// Sends the lookup for `chain` to each node in order, and returns the first valid response.
     async fn ask_any_node(
         &self,
         chain: &Chain,
@@ -372,20 +370,19 @@ impl BlockLocator {
             });
         match with_trace(trace::current_or_new(), attempts).await {
             Ok(lookup) => Ok(lookup),
-            // The error of a node that works is more useful than the failures of other nodes.
+            // A working node's error is more useful than other nodes' failures.
             Err(failures) => Err(answered_error.unwrap_or(LookupError::Unanswered(failures))),
         }
     }
 
-    /// Records the start of a put of `put_bytes` to `node`. Returns true if the put needs no lookup, because all its
+    /// Records that a put of `put_bytes` to `node` is starting. Returns true if the put needs no lookup, because all its
     /// blocks were just missed and fit on that node.
     pub(super) fn begin_put(&self, keys: &[BlockKey], put_bytes: u64, node: NodeId) -> bool {
         self.recent_misses.lock().begin_put(keys, put_bytes, node, Instant::now())
     }
 
-    /// Looks up the blocks of a put of `put_bytes`, to learn which are stored already and which other nodes should take
-    /// those that do not fit on the answering node. Records the space that remains there. Returns `None` if no node has
-    /// answered.
+    /// Looks up the blocks in a put of `put_bytes`, to learn which are stored already and which other nodes should take those
+    /// that do not fit on the responding node. Records the space that remains there. Returns `None` if no node responded.
     pub(super) async fn lookup_for_put(
         &self,
         keys: Vec<BlockKey>,
@@ -415,7 +412,7 @@ impl BlockLocator {
         Some(lookup)
     }
 
-    /// Remembers the misses of a lookup that a node has answered, so that a put of these blocks needs no lookup of its own.
+    /// Remembers the misses from a lookup response, so that a put of these blocks can skip its lookup.
     fn remember_misses(&self, lookup: &LookupResult) {
         let Some(source) = lookup.source() else { return };
         let now = Instant::now();
@@ -430,9 +427,9 @@ impl BlockLocator {
         }
     }
 
-    /// Checks the answer of one node, and updates the known nodes and the health of that node. Returns `Break` with the
-    /// parsed result, or `Continue` with the cause if the next node must be asked. That is the case if the answer comes
-    /// from another cluster, or has a wrong number of blocks.
+    /// Validates one node's response, and updates the known nodes and that node's health. Returns `Break` with the parsed
+    /// result, or `Continue` with the cause if the next node must be tried, because the response comes from another cluster
+    /// or has the wrong block count.
     fn accept_lookup(
         &self,
         chain: &Chain,
@@ -456,7 +453,7 @@ impl BlockLocator {
         ControlFlow::Break(parse_lookup(chain, answer))
     }
 
-    /// Looks some positions of a chain up. The result has their replicas in the order of `positions`.
+    /// Looks up some positions in a chain. The result has their replicas in `positions` order.
     pub(super) async fn lookup_positions(
         &self,
         chain: &Chain,
@@ -470,10 +467,10 @@ impl BlockLocator {
     }
 }
 
-/// Records a failed lookup in the health of its node, and returns the cause.
+/// Records a failed lookup in its node's health, and returns the cause.
 ///
-/// If the node works but refuses this client or lacks the required freshness, that error is stored in `answered_error`.
-/// The lookup returns it if no other node succeeds.
+/// If the node works but refuses this client or cannot provide the required freshness, that error is stored in
+/// `answered_error`. The lookup returns it if no other node succeeds.
 fn record_lookup_failure(
     control_peer: &ControlPeer,
     failure: CallFailure<'_>,
@@ -504,15 +501,15 @@ async fn request_lookup(
     mut request: Request<v1::LookupBlocksRequest>,
 ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
     let mut service = DirectoryClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    // A node needs the deadline only to wait for a freshness. Otherwise the header is removed, because it lets tonic end
-    // a call with an error that would count as a failure of the node.
+    // A node needs the deadline only to wait for a freshness. Otherwise the header is removed, because it lets tonic
+    // terminate a call with an error that would count as a node failure.
     if request.get_ref().freshness.is_none() {
         request.metadata_mut().remove("grpc-timeout");
     }
     service.lookup_blocks(request).await
 }
 
-/// Converts a node's response into the result of the lookup of `chain`. The caller has checked the number of blocks.
+/// Converts a node's response into the lookup result for `chain`. The caller has checked the block count.
 fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult {
     let applied =
         answer.applied.iter().map(|group| (GroupId(group.group_id), LogIndex(group.index))).collect();

@@ -1,4 +1,4 @@
-//! Operations on the blocks of a chain: lookup, get, put, remove, demote, retain, prefetch, and probes.
+//! Operations on a chain's blocks: lookup, get, put, remove, demote, retain, prefetch, and probes.
 
 mod change;
 mod diagnostics;

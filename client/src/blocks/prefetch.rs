@@ -40,7 +40,7 @@ pub enum PrefetchResult {
     NotStored,
     /// The blocks take more than half of the tier, or the node accepts no more.
     Full,
-    /// The block was not moved in time, or a node did not answer.
+    /// The block was not moved in time, or a node did not respond.
     Unknown,
 }
 
@@ -83,7 +83,7 @@ impl Prefetcher {
         let deadline = self.config.deadline_after(timeout);
         let lookup = self.locator.locate(chain, halfway_to(deadline)).await;
         let was_answered = lookup.source().is_some();
-        // Without an answer to the lookup, the client may not know any nodes yet, so an unknown target is no error then.
+        // Without a lookup response, the client may not know any nodes yet, so an unknown target is not an error.
         if let Some(node) = target.node
             && was_answered
             && self.topology.control_peer(node).is_none()

@@ -21,7 +21,7 @@ const ROUND_TRIPS: usize = 32;
 /// Default time limit of each connection and each measurement. It suffices for the default blocks down to about 20 MB/s.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Size and time limit of a probe.
+/// Probe size and timeout.
 #[derive(Debug, Clone, Copy)]
 pub struct ProbeOptions {
     /// Length of a block in bytes.
@@ -38,7 +38,7 @@ impl Default for ProbeOptions {
     }
 }
 
-/// The result of one transport to one node.
+/// The probe result for one transport to one node.
 #[derive(Debug)]
 pub struct TransportProbe {
     /// The node to which the probe connected.
@@ -96,7 +96,7 @@ impl TransportProber {
         Self { config: Arc::clone(config) }
     }
 
-    /// Measures every transport to each node that is up, one after the other. A transport that either end lacks has no
+    /// Measures every transport to each node that is up, sequentially. A transport that either end does not support has no
     /// entry in the result.
     pub(super) async fn probe(&self, nodes: Vec<v1::Node>, options: ProbeOptions) -> Vec<TransportProbe> {
         let mut probes = Vec::new();
@@ -140,15 +140,16 @@ impl TransportProber {
         for (transport, address) in transports_of(node) {
             checks.push(async move {
                 let connected = self.connect_to(node, transport, address, self.config.deadline).await?;
-                // The connection has shown that the transport works, and is closed at once.
+                // The connection has shown that the transport works, and is closed immediately.
                 Some((transport, connected.map(drop)))
             });
         }
-        // A transport that either end lacks has no result.
+        // A transport that either end does not support has no result.
         join_all(checks).await.into_iter().flatten().collect()
     }
 
-    /// Opens a connection and checks that it leads to `node`. Returns `None` if this client or the node lacks the transport.
+    /// Opens a connection and checks that it leads to `node`. Returns `None` if this client or the node does not support the
+    /// transport.
     async fn connect_to(
         &self,
         node: &v1::Node,
@@ -177,7 +178,7 @@ impl TransportProber {
 
         let routes = rdma_routes(&self.config, &node.rdma_address);
         let mut attempts = Vec::new();
-        // On a dead fabric each attempt may take its whole timeout. No attempt begins after two such timeouts, because an
+        // On a dead fabric each attempt may take its whole timeout. No attempt starts after two such timeouts, because an
         // engine waits for this probe while it starts.
         let last_start = Instant::now() + 2 * timeout;
         for route in routes.ordered {
@@ -196,15 +197,16 @@ impl TransportProber {
         attempts
     }
 
-    /// Returns a route to the RDMA device of a node at `address`; `None` if there is none. The position of the device
-    /// among those of the node selects the NIC of this host, so that a probe of all devices also tests different NICs.
+    /// Returns a route to the node's RDMA device at `address`; `None` if there is none. The device's position in the node's
+    /// list selects the local NIC, so that probing all devices also tests different NICs.
     fn route_to(&self, node: &v1::Node, address: &str) -> Option<RdmaRoute> {
         let position = split_rdma_addresses(&node.rdma_address).position(|other| other == address)?;
         let routes = self.config.rdma.routes(address, &[], position);
         routes.ordered.into_iter().next()
     }
 
-    /// Opens a connection outside the connection pool. Returns `None` if this client or the node lacks the transport.
+    /// Opens a connection outside the connection pool. Returns `None` if this client or the node does not support the
+    /// transport.
     async fn connect(
         &self,
         node: &v1::Node,

@@ -1,7 +1,7 @@
-//! Changes of the retention of blocks.
+//! Block retention changes.
 //!
-//! The nodes that store a block receive its retention. The caller's own node receives the retention of all other blocks,
-//! and passes it on when a block appears.
+//! The nodes that store a block receive its retention. The local node receives the retention for all other blocks, and
+//! forwards it when a block appears.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl RetentionSetter {
         }
 
         let deadline = self.config.deadline_after(timeout);
-        // The lookup, the nodes with replicas and the own node share the time.
+        // The lookup, the nodes with replicas and the local node share the time.
         let lookup = self.locator.locate(chain, attempt_deadline(deadline, 3)).await;
         if let Some(LookupError::Refused { detail, .. }) = lookup.error() {
             return Err(CallError::Refused { reason: v1::RefusalReason::NotAllowed, detail: detail.clone() });
@@ -105,10 +105,10 @@ impl RetentionSetter {
         remaining
     }
 
-    /// Sends the retention of `keys` to one of the `targets` after the other, until a node answers. That node keeps the
-    /// retention of blocks that it does not store until they appear. `targets` must not be empty.
+    /// Sends the retention for `keys` to the `targets` in order, until a node responds. That node keeps the retention for
+    /// blocks that it does not store until they appear. `targets` must not be empty.
     ///
-    /// Fails with `Refused` if the node cannot keep all retentions, and with `Unknown` if no node answers.
+    /// Fails with `Refused` if the node cannot keep all retentions, and with `Unknown` if no node responds.
     async fn retain_on_any(
         &self,
         targets: &[Arc<DataPeer>],
@@ -139,8 +139,8 @@ impl RetentionSetter {
         Err(CallError::Unknown(failures))
     }
 
-    /// Returns the failures for the error of a call that finds no node that is up. These are the failures of the lookup
-    /// if no node has answered it. Otherwise a failure of the first seed states that the cluster lists no such node.
+    /// Returns the failures to report when a call finds no node that is up. These are the lookup's failures if no node
+    /// responded to it. Otherwise a failure for the first seed states that the cluster lists no such node.
     fn no_node_failures(&self, lookup: &LookupResult) -> NodeFailures {
         if let Some(LookupError::Unanswered(failures)) = lookup.error() {
             return failures.clone();

@@ -1,4 +1,4 @@
-//! The check of whether a store is available. The circuit breaker of the store decides when it runs.
+//! The store availability check. The store's circuit breaker decides when it runs.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -32,8 +32,8 @@ impl StoreProbe {
         Self { config: Arc::clone(config), topology: Arc::clone(topology), discovery: Arc::clone(discovery) }
     }
 
-    /// Succeeds if, by `until`, at least one node answers a gRPC call and at least one block service answers too. Paused
-    /// nodes are asked as well, because the probe must notice their recovery.
+    /// Succeeds if, by `until`, at least one node responds to a gRPC call and at least one block service responds too. Paused
+    /// nodes are checked as well, because the probe must notice their recovery.
     pub(crate) async fn check_health(&self, until: Instant) -> Result<(), NodeFailures> {
         let control_peers = self.topology.control_peers();
         let probed_control_peers = control_peers.iter().take(PROBE_NODES_MAX);
@@ -56,7 +56,7 @@ impl StoreProbe {
         }
     }
 
-    /// Checks that a node answers a gRPC call, and that its cluster has a node that is up.
+    /// Checks that a node responds to a gRPC call, and that its cluster has a node that is up.
     async fn check_control_peer(
         &self,
         control_peer: &ControlPeer,
@@ -72,7 +72,7 @@ impl StoreProbe {
         Ok(())
     }
 
-    /// Checks that the block service of a node answers. If its blocks were late, also checks that one arrives in time.
+    /// Checks that a node's block service responds. If its blocks were late, also checks that one arrives in time.
     async fn check_data_peer(&self, peer: &Arc<DataPeer>, until: Instant) -> Result<(), NodeFailure> {
         let started = Instant::now();
         let connection = peer.connection(&self.config, TransferSpec::default(), until).await?;
@@ -80,7 +80,7 @@ impl StoreProbe {
         let answer = connection.contains(vec![BlockKey([0; 32])], until).await;
         let outcome = CallOutcome::from_result(&answer);
 
-        // After late blocks, the answer to a small request is not enough, and the get of a block decides.
+        // After late blocks, a response to a small request is not enough, so a block read decides.
         if outcome == CallOutcome::Answered
             && let Some(late_block) = peer.late_block()
         {
@@ -116,14 +116,14 @@ async fn check_late_block(
     if outcome != CallOutcome::Answered && peer.late_block().is_some() {
         return Err(peer.health.failure(FailureCause::LateBlocks));
     }
-    // A miss counts as an answer too, although it proves nothing about blocks. The next regular get then shows whether
-    // they arrive in time.
+    // A miss counts as a response too, although it proves nothing about blocks. The next regular get then shows whether they
+    // arrive in time.
     peer.clear_late_blocks();
     Ok(())
 }
 
-/// Runs the checks concurrently, and returns as soon as one succeeds. If all of them fail, returns their failures. An
-/// empty list of checks succeeds.
+/// Runs the checks concurrently, and returns as soon as one succeeds. If all fail, returns their failures. An empty list of
+/// checks succeeds.
 async fn any_healthy(
     checks: impl Iterator<Item = impl Future<Output = Result<(), NodeFailure>>>,
 ) -> Result<(), NodeFailures> {

@@ -83,8 +83,8 @@ impl BreakerState {
         true
     }
 
-    /// Records that the store is available, and ends the probing. An open breaker begins to admit calls in steps. Returns
-    /// how long the breaker was open; `None` if it was not.
+    /// Records that the store is available, and stops probing. An open breaker starts admitting calls in steps. Returns how
+    /// long the breaker was open; `None` if it was not.
     pub(crate) fn recover(&mut self, now: Instant) -> Option<Duration> {
         self.is_probing = false;
         let BreakerPhase::Open { since, .. } = self.phase else { return None };

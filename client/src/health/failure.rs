@@ -1,7 +1,7 @@
-//! Failures of calls to nodes, each with the node, its address and the cause.
+//! Node call failures, each with the node, its address and the cause.
 //!
-//! A client cannot pause a node, turn to the next one or report an outage without a [`FailureCause`], and
-//! [`NodeFailures`] is never empty. An error about unanswered calls therefore always names its causes.
+//! A client cannot pause a node, fail over to the next one or report an outage without a [`FailureCause`], and
+//! [`NodeFailures`] is never empty. An error about calls that got no response therefore always names its causes.
 
 use std::error::Error;
 use std::mem::{Discriminant, discriminant};
@@ -17,7 +17,7 @@ use tonic::{Code, Status, TimeoutExpired};
 const LISTED_FAILURES_MAX: usize = 4;
 /// Response header with the reason of a refusal, by its protobuf name.
 pub(crate) const REFUSAL_HEADER: &str = "hearth-refusal";
-/// Response header with which the HTTP port of a node answers a gRPC call. The value is the port of its `--listen`.
+/// Header that a node's HTTP port sets when it responds to a gRPC call. The value is the node's `--listen` port.
 const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
 
 /// The failures of all nodes that a call has tried or skipped. There is at least one.
@@ -27,10 +27,10 @@ pub struct NodeFailures {
     trace_id: Option<TraceId>,
 }
 
-/// Why one service of one node has failed.
+/// Why one service on one node failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeFailure {
-    /// The node; `None` for a seed that has never answered.
+    /// The node; `None` for a seed that has never responded.
     pub node: Option<NodeLabel>,
     /// The `HOST:PORT` of the service.
     pub address: String,
@@ -40,7 +40,7 @@ pub struct NodeFailure {
     pub cause: FailureCause,
 }
 
-/// The id and the name of a node, as `hearth nodes` shows them.
+/// A node's id and name, as `hearth nodes` shows them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeLabel {
     /// The id in its cluster.
@@ -49,7 +49,7 @@ pub struct NodeLabel {
     pub name: String,
 }
 
-/// The services of a node that a client calls. Each has its own port.
+/// The node services that a client calls. Each has its own port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeService {
     /// The gRPC services, at `--listen`.
@@ -71,16 +71,16 @@ pub enum FailureCause {
     /// The connection has failed for another reason.
     #[error("the connection failed: {0}")]
     Connection(String),
-    /// The node has not answered by the deadline.
+    /// The node did not respond by the deadline.
     #[error("no response in time")]
     Timeout,
-    /// The node answers small requests, but its blocks arrive after the timeouts of the gets.
+    /// The node responds to small requests, but its blocks arrive after the gets time out.
     #[error("it responds, but its blocks arrive too late")]
     LateBlocks,
-    /// The node answers that it cannot serve the call now, for example because it is starting.
+    /// The node reports that it cannot serve the call now, for example because it is starting.
     #[error("{0}")]
     Unavailable(String),
-    /// The node answers with another error, or with an invalid response.
+    /// The node returns another error, or an invalid response.
     #[error("{0}")]
     Failed(String),
     /// The node refuses this client. The message of the node states the fix.
@@ -106,7 +106,7 @@ pub enum FailureCause {
     /// Another node has the address.
     #[error("the address belongs to node {node} of cluster {cluster}")]
     OtherNode { node: NodeId, cluster: ClusterId },
-    /// The address has the HTTP port of a node, or of another program.
+    /// The address points to an HTTP port, on a node or another server.
     #[error("this is an HTTP port; {}", listen_advice(*listen_port))]
     HttpPort { listen_port: Option<u16> },
     /// The address has the block port of a node.
@@ -121,13 +121,13 @@ pub enum FailureCause {
     one.address, one.cluster, other.address, other.cluster
 )]
 pub struct SeedConflict {
-    /// The seed that has answered first.
+    /// The seed that responded first.
     pub one: SeedCluster,
     /// A seed of another cluster.
     pub other: SeedCluster,
 }
 
-/// A seed, and the cluster that has answered at its address.
+/// A seed, and the cluster that responded at its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedCluster {
     /// The `HOST:PORT` of the seed.
@@ -156,7 +156,7 @@ impl LoggedCauses {
 }
 
 impl NodeFailures {
-    /// Combines the failures of one call with the id of its trace. Returns `None` if `failures` is empty.
+    /// Combines one call's failures with its trace id. Returns `None` if `failures` is empty.
     pub(crate) fn from_list(failures: Vec<NodeFailure>, trace_id: Option<TraceId>) -> Option<Self> {
         if failures.is_empty() {
             return None;
@@ -164,7 +164,7 @@ impl NodeFailures {
         Some(Self { failures, trace_id })
     }
 
-    /// Returns the failures, in the order of the attempts.
+    /// Returns the failures in attempt order.
     pub fn iter(&self) -> impl Iterator<Item = &NodeFailure> {
         self.failures.iter()
     }
@@ -261,12 +261,12 @@ impl FailureCause {
         matches!(self, Self::ConnectionRefused | Self::ConnectTimeout | Self::Connection(_) | Self::Timeout)
     }
 
-    /// Returns the cause of a call whose connection has ended.
+    /// Returns the cause for a call whose connection closed.
     pub(crate) fn closed() -> Self {
         Self::Connection("it was closed during a call".to_owned())
     }
 
-    /// Returns the cause of a gRPC call that has ended with `status`.
+    /// Returns the cause for a gRPC call that failed with `status`.
     pub(crate) fn from_status(status: &Status) -> Self {
         // A status has a source error only if this client's own connection has failed. A status from a node has none.
         if let Some(source) = status.source() {

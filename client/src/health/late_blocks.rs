@@ -32,7 +32,7 @@ struct LatePeriod {
 }
 
 impl LateBlocks {
-    /// Records a late block. It continues the current period of late blocks, or begins a new period if there is none.
+    /// Records a late block. It continues the current period of late blocks, or starts a new period if there is none.
     pub(crate) fn record(&mut self, latest: LateBlock, now: Instant) {
         self.period = match self.current_period(now) {
             Some(period) => Some(LatePeriod { latest, since: period.since, is_repeated: true }),

@@ -1,5 +1,4 @@
-//! Health of single nodes and of the whole store, derived from the outcomes of calls. Pure: time is passed
-//! in.
+//! Per-node and store-wide health, derived from call outcomes. Pure: time is passed in.
 
 mod breaker_state;
 mod failure;
@@ -25,7 +24,7 @@ pub(crate) const RESPONSE_MS_MIN: u64 = 50;
 /// arrives would keep it open for ever.
 pub(crate) const LATENESS_VALID_MS: u64 = 60_000;
 
-/// The outcome of a call, as far as it concerns the health of the node.
+/// A call's outcome, as it affects node health.
 ///
 /// The variants are ordered from worst to best. A call for several blocks has the best outcome of its blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +47,7 @@ impl CallOutcome {
         }
     }
 
-    /// The outcome that the result of a block or of a whole request implies.
+    /// The outcome implied by a block's or a whole request's result.
     pub(crate) fn from_result<T>(result: &Result<T, BlockStatus>) -> Self {
         match result {
             Ok(_) => Self::Answered,

@@ -1,4 +1,4 @@
-//! Circuit breaker of one node, with exponential backoff. Pure: time is passed in.
+//! Per-node circuit breaker, with exponential backoff. Pure: time is passed in.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Planted bugs of the client, for `chaos/tests/planted_bugs.rs`.
+//! Planted bugs in the client, for `chaos/tests/planted_bugs.rs`.
 
 hearth_proto::planted_bugs! {
     /// A client follows a seed into any other cluster.

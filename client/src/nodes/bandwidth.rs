@@ -38,7 +38,7 @@ struct TierProgress {
 }
 
 impl TransferLog {
-    /// Starts the measurement of a transfer of up to `requested_bytes`.
+    /// Starts measuring a transfer of up to `requested_bytes`.
     pub(crate) fn begin(
         &self,
         requested_bytes: u64,
@@ -82,7 +82,7 @@ impl Drop for Transfer<'_> {
             TransportKind::Rdma => router::Transport::Rdma,
             TransportKind::Tcp => router::Transport::Tcp,
         };
-        // Each tier gets a measurement of its own, which ends with the last block from that tier.
+        // Each tier gets a separate measurement, which ends with the last block from that tier.
         let mut finished = self.log.finished.lock();
         for (&tier, progress) in &self.tiers {
             if finished.len() == ROUTER_MEASURES_MAX {

@@ -1,20 +1,20 @@
-//! The capacity of a cluster for the blocks of a namespace. Pure.
+//! Cluster capacity for a namespace's blocks. Pure.
 
 use hearth_proto::v1::{NamespaceSpec, Node, NodeState};
 
-/// The bytes of different blocks that fit into the nodes that are up. Replicas do not count.
+/// Bytes of distinct blocks that fit on the nodes that are up. Replicas do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClusterCapacity {
     /// The bytes that the namespace can store, within its quota.
     pub bytes: u64,
     /// The bytes on the nodes that are not cold, whatever the quota.
     pub warm_bytes: u64,
-    /// The size of the memory of those nodes.
+    /// Memory size of the nodes that are up.
     pub memory_bytes: u64,
 }
 
 impl ClusterCapacity {
-    /// `policy_replicas` is the number of copies of a block, unless the namespace has its own.
+    /// `policy_replicas` is the replica count per block, unless the namespace overrides it.
     pub(crate) fn new(nodes: &[Node], policy_replicas: u32, namespace: &NamespaceSpec) -> Self {
         let mut capacity = Self { bytes: 0, warm_bytes: 0, memory_bytes: 0 };
         for node in nodes.iter().filter(|node| node.state() == NodeState::Up) {

@@ -1,5 +1,5 @@
-//! Connections to the nodes of a cluster: the known nodes, the transports to each, their measured bandwidth,
-//! and the blocks that they lacked in recent lookups.
+//! Connections to cluster nodes: the known nodes, the transports to each, their measured bandwidth, and the blocks that
+//! recent lookups missed.
 
 mod bandwidth;
 mod capacity;

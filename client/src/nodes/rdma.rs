@@ -47,7 +47,7 @@ struct Rail {
     failure: Option<RailFailure>,
 }
 
-/// The latest failure of a route, and the length of the pause that it has started.
+/// A route's latest failure, and the length of the resulting pause.
 #[derive(Debug, Clone, Copy)]
 struct RailFailure {
     at: Instant,
@@ -77,7 +77,7 @@ impl Rails {
         !self.addresses.is_empty()
     }
 
-    /// Whether the GPUs of this host reach the node without sharing a NIC, and the routes of this process work.
+    /// Whether this host's GPUs reach the node without sharing a NIC, and this process's routes work.
     pub(crate) fn has_nic_for_each_gpu(&self) -> bool {
         self.has_nic_for_each_gpu && !self.has_suspect()
     }
@@ -113,11 +113,11 @@ impl Rails {
         true
     }
 
-    /// Returns the routes that the caller should connect now to reach the wanted number of connections, and marks them as
-    /// connecting. The caller must report the end of each attempt with [`finish_connecting`](Self::finish_connecting).
+    /// Returns the routes that the caller should connect now to reach the target connection count, and marks them as
+    /// connecting. The caller must report each attempt's result with [`finish_connecting`](Self::finish_connecting).
     ///
-    /// When the pause of a failed route has ended, the route is tried again at the same time as the next best route, so
-    /// that its timeouts do not delay that one.
+    /// When a failed route's pause expires, the route is retried concurrently with the next best route, so that its timeouts
+    /// do not delay that one.
     pub(crate) fn begin_connecting(
         &mut self,
         now: Instant,
@@ -142,7 +142,7 @@ impl Rails {
         due_routes
     }
 
-    /// Records the end of an attempt to connect a route. A failure pauses the route.
+    /// Records a finished connection attempt on a route. A failure pauses the route.
     pub(crate) fn finish_connecting(&mut self, route: &RdmaRoute, has_succeeded: bool, now: Instant) {
         let Some(rail) = self.rail(route) else { return };
         rail.connecting_since = None;
@@ -161,7 +161,7 @@ impl Rails {
         }
     }
 
-    /// Returns when the oldest connection attempt in progress began, so that a call can wait for it. Returns `None` if
+    /// Returns when the oldest connection attempt in progress started, so that a call can wait for it. Returns `None` if
     /// there is no attempt, or if one of the best routes has failed, because the attempt may then fail too.
     pub(crate) fn promising_attempt(&self) -> Option<Instant> {
         if self.has_suspect() {

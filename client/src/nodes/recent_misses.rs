@@ -1,4 +1,4 @@
-//! The blocks that recent lookups have missed, and the space that the answering node has reported.
+//! The blocks that recent lookups have missed, and the space that the responding node has reported.
 //!
 //! An engine puts the blocks that it has just missed, so a second lookup before that put would rarely find anything. Pure:
 //! time is passed in.
@@ -9,11 +9,10 @@ use std::time::{Duration, Instant};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockKey, NodeId};
 
-/// Time for which a miss replaces the lookup of a put. It covers the prefill of a long prompt. A longer time would give other
-/// engines more time to store another version of the block.
+/// How long a miss can replace a put's lookup. It covers a long prompt's prefill. A longer time would give other engines more
+/// time to store another version of the block.
 const MISS_AGE_MAX: Duration = Duration::from_secs(30);
-/// Number of keys in each of the two generations: several of the longest chains, in under 2 MiB. A forgotten miss only
-/// costs a lookup.
+/// Keys in each of the two generations: several maximum-length chains, in under 2 MiB. A forgotten miss only costs a lookup.
 const GENERATION_KEYS_MAX: usize = 4 * CHAIN_BLOCKS_MAX;
 
 /// What the lookups of a client have shown about its next puts.
@@ -22,7 +21,7 @@ pub(crate) struct RecentMisses {
     /// The time of each miss. When this map is full, it replaces `older`.
     newer: HashMap<BlockKey, Instant>,
     older: HashMap<BlockKey, Instant>,
-    /// The node that has answered the latest lookup.
+    /// The node that served the latest lookup.
     node: Option<NodeId>,
     /// Payload bytes that `node` takes without an overflow, less the puts since that lookup.
     space_bytes: u64,
@@ -45,13 +44,13 @@ impl RecentMisses {
         newer_miss.or(older_miss)
     }
 
-    /// Records how many payload bytes of new blocks `node` has space for, in place of the previous report of any node.
+    /// Records how many new payload bytes `node` has space for, replacing the previous report from any node.
     pub(crate) fn set_space(&mut self, node: NodeId, space_bytes: u64) {
         self.node = Some(node);
         self.space_bytes = space_bytes;
     }
 
-    /// Records the start of a put of `put_bytes` to `node`: forgets the misses of `keys`, and subtracts the bytes from
+    /// Records that a put of `put_bytes` to `node` is starting: forgets the misses for `keys`, and subtracts the bytes from
     /// the known space. Returns true if the put needs no lookup, because all its blocks were just missed and fit on that
     /// node.
     pub(crate) fn begin_put(

@@ -1,6 +1,6 @@
-//! The health of one service of one node: its circuit breaker, and the cause of its pause.
+//! Health of one service on one node: its circuit breaker, and why it is paused.
 //!
-//! This module logs when a service begins to fail, when it fails for another kind of cause, and when the service answers again.
+//! This module logs when a service starts failing, when the kind of cause changes, and when the service responds again.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::health::{FailureCause, LoggedCauses, NodeBreaker, NodeFailure, NodeLabel, NodeService};
 
-/// The `tracing` target of the events about single nodes. A program that reports failures itself can turn it off.
+/// The `tracing` target for per-node events. An application that reports failures itself can disable it.
 pub const NODE_HEALTH_TARGET: &str = "hearth_client::node_health";
 
 /// Decides whether a service is called, and remembers why it is not.
@@ -22,7 +22,7 @@ pub(crate) struct ServiceHealth {
 struct ServiceState {
     node: Option<NodeLabel>,
     breaker: NodeBreaker,
-    /// The cause of the latest failure, until the service answers again.
+    /// The cause of the latest failure, until the service responds again.
     cause: Option<FailureCause>,
     logged: LoggedCauses,
 }
@@ -37,12 +37,12 @@ impl ServiceHealth {
         self.state.lock().node = Some(node);
     }
 
-    /// Whether a call may be sent now. At the end of a pause, only one call is admitted.
+    /// Whether a call may be sent now. When a pause expires, only one call is admitted.
     pub(crate) fn admits(&self, now: Instant) -> bool {
         self.state.lock().breaker.admits(now)
     }
 
-    /// Records that the service has answered, which ends its pause.
+    /// Records that the service responded, which ends its pause.
     pub(crate) fn record_success(&self) {
         let mut state = self.state.lock();
         state.breaker.record_success();
@@ -55,7 +55,7 @@ impl ServiceHealth {
     }
 
     /// Records a failed call, which pauses calls to the service. Logs a warning for each kind of cause once, until the
-    /// service answers again.
+    /// service responds again.
     pub(crate) fn record_failure(&self, cause: FailureCause) {
         let mut state = self.state.lock();
         state.breaker.record_failure(Instant::now());
@@ -67,7 +67,7 @@ impl ServiceHealth {
         }
     }
 
-    /// Returns the latest failure, if the service has not answered since.
+    /// Returns the latest failure, if the service has not responded since.
     pub(crate) fn current_failure(&self) -> Option<NodeFailure> {
         let cause = self.state.lock().cause.clone()?;
         Some(self.failure(cause))

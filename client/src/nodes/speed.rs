@@ -1,7 +1,7 @@
-//! The measured speed of each node, and the choice among the replicas of a block.
+//! Measured node speeds, and replica selection.
 //!
-//! A rate is what one node has delivered to this client, so it includes the node's disks, its link and the load of other
-//! clients. A short transfer mostly measures latency. It can show that a node is fast, but never that it is slow.
+//! A rate is what one node has delivered to this client, so it includes the node's disks, its link and other clients'
+//! traffic. A short transfer mostly measures latency. It can show that a node is fast, but never that it is slow.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ const _: () = assert!(
 pub(crate) struct NodeSpeed {
     /// Blocks that are requested and have not arrived.
     pub(crate) in_flight_blocks: usize,
-    /// Bytes of all transfers. Concurrent transfers share the node, so each measures the growth of this sum.
+    /// Total bytes transferred. Concurrent transfers share the node, so each measures how much this total grows.
     pub(crate) delivered_bytes: u64,
     /// Length of the latest block.
     pub(crate) block_bytes: u64,
@@ -47,7 +47,7 @@ pub(crate) struct NodeSpeed {
     recent_rates: [f64; REPORTED_TRANSFERS],
     /// Duration of the latest transfer.
     last_duration: Duration,
-    /// The end of the latest transfer, or the start of the latest probe.
+    /// When the latest transfer finished, or the latest probe started.
     measured_at: Option<Instant>,
 }
 
@@ -72,14 +72,14 @@ pub(crate) struct ReadSource {
 struct SourceCost {
     is_avoided: bool,
     distance: Distance,
-    /// The expected time until the block arrives, as the bits of an `f64`. The bits of positive numbers have the order of
-    /// the numbers.
+    /// The expected time until the block arrives, as the bits of an `f64`. Positive numbers sort in the same order as their
+    /// bits.
     arrival_time_bits: u64,
 }
 
 impl NodeSpeed {
-    /// Updates the rate of the node with a transfer that has ended `now`. The node has delivered `bytes` in the
-    /// `duration` of that transfer.
+    /// Updates the node's rate with a transfer that finished `now`. The node delivered `bytes` during that transfer's
+    /// `duration`.
     pub(crate) fn record(&mut self, bytes: u64, duration: Duration, now: Instant) {
         // The lower limit prevents a division by zero.
         let seconds = duration.as_secs_f64().max(1e-6);
@@ -134,8 +134,8 @@ impl NodeSpeed {
         self.last_duration >= DELAYING_TRANSFER
     }
 
-    /// Returns whether a probe of this node is due, which the caller must then run in the background. A result of true
-    /// restarts the interval, so that only one caller per [`PROBE_INTERVAL`] probes the node.
+    /// Returns whether a probe of this node is due, which the caller must then run in the background. Returning true restarts
+    /// the interval, so that only one caller per [`PROBE_INTERVAL`] probes the node.
     pub(crate) fn begin_probe(&mut self, now: Instant) -> bool {
         // A transfer in flight measures the node already.
         if self.in_flight_blocks > 0 {

@@ -1,6 +1,6 @@
-//! The division of one call among several connections.
+//! Striping of one call across several connections.
 
-/// Distributes blocks in turn over at most `stripes` parts, one for each connection. Neighbours go to different
+/// Distributes blocks round-robin over at most `stripes` parts, one for each connection. Neighbours go to different
 /// connections, so that blocks arrive roughly in chain order.
 pub(crate) fn distribute<T>(blocks: Vec<T>, stripes: usize) -> Vec<Vec<T>> {
     let part_count = stripes.min(blocks.len()).max(1);

@@ -1,11 +1,11 @@
-//! Errors of calls to the request router.
+//! Request router errors.
 
 use hearth_proto::{Classified, ErrorKind};
 use tonic::{Code, Status};
 
 use crate::health::NodeFailures;
 
-/// A failed call to the request router. The caller continues with a choice of its own.
+/// A failed call to the request router. The caller then chooses a worker itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     /// The request is invalid. The detail states the fix.
@@ -28,7 +28,7 @@ pub enum RouteError {
         /// The message of the router.
         detail: String,
     },
-    /// No router answered in time.
+    /// No router responded in time.
     #[error("no router responded in time: {0}")]
     Unanswered(NodeFailures),
 }

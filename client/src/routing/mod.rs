@@ -1,8 +1,7 @@
-//! Client of the KV-aware request router, which knows the cached prefixes of each worker and chooses a worker
-//! for a request.
+//! Client for the KV-aware request router, which knows each worker's cached prefixes and chooses a worker for a request.
 //!
-//! Every node forwards calls to the router. Nodes are asked one after the other until one answers. A call never
-//! exceeds the caller's timeout (INV-HARMLESS).
+//! Every node forwards calls to the router. Nodes are tried in order until one responds. A call never exceeds the caller's
+//! timeout (INV-HARMLESS).
 
 mod error;
 
@@ -24,11 +23,11 @@ use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::refusal;
 
-/// Shortest timeout of a placement that is shared between attempts on several nodes. Each attempt then has enough time for its
-/// timeout to count against the node. A share of a shorter timeout would often end before the router can answer.
+/// Shortest placement timeout that is split across attempts on several nodes. Each attempt then has enough time for its
+/// timeout to count against the node. A share of a shorter timeout would often expire before the router can respond.
 const SHARED_TIMEOUT_MIN: Duration = Duration::from_millis(RESPONSE_MS_MIN * CALL_ATTEMPTS_MAX as u64);
 
-/// The request router of a cluster. Cheap to clone.
+/// A cluster's request router. Cheap to clone.
 ///
 /// After a [`RouteError`] the caller chooses a worker itself, so that no request depends on a router.
 #[derive(Clone)]
@@ -67,9 +66,9 @@ impl Routing {
 
     /// Chooses a worker for a request.
     ///
-    /// A request without an id gets one here, so that an attempt through another node reserves no second worker. A
-    /// caller that sets the id itself can complete the request even if no answer arrived in time, and thereby
-    /// release what a router has reserved. Otherwise the reservation expires.
+    /// A request without an id gets one here, so that an attempt through another node reserves no second worker. A caller
+    /// that sets the id itself can complete the request even if no response arrived in time, and thereby release what a
+    /// router has reserved. Otherwise the reservation expires.
     ///
     /// # Errors
     /// [`RouteError`], by the deadline: the caller chooses a worker itself.
@@ -83,8 +82,7 @@ impl Routing {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
 
-        // A very short timeout goes to the first node as a whole, because a share of it would end before the router can
-        // answer.
+        // A very short timeout goes entirely to the first node, because a share would expire before the router can respond.
         let is_too_short_to_share = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
         let policy = if is_too_short_to_share { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
         let call = async |channel, request| service(channel).place_prompt(request).await;
@@ -95,8 +93,8 @@ impl Routing {
         }
     }
 
-    /// Reports that a request has finished its prefill or has finished completely, as `stage` states. Returns false if
-    /// the router knew that already, or if the reservation of the request has expired.
+    /// Reports that a request has finished its prefill or has finished completely, as `stage` states. Returns false if the
+    /// router knew that already, or if the request's reservation has expired.
     ///
     /// # Errors
     /// [`RouteError`]; the call is idempotent, and the reservation expires without it.
@@ -113,7 +111,7 @@ impl Routing {
         Ok(answer.changed)
     }
 
-    /// Retains, demotes or prefetches the stored blocks of a prompt. The call returns before the nodes have done that.
+    /// Retains, demotes or prefetches a prompt's stored blocks. The call returns before the nodes have done that.
     ///
     /// # Errors
     /// [`RouteError`], by the deadline; the call is idempotent.
@@ -126,8 +124,8 @@ impl Routing {
         self.call_any(request, self.config.deadline_after(timeout), call).await
     }
 
-    /// Reports the measurements and the load of a worker. Duplicate reports are harmless. If `report.transfers` is empty,
-    /// it is filled with the block transfers that this client has measured since its last report.
+    /// Reports a worker's measurements and utilization. Duplicate reports are harmless. If `report.transfers` is empty, it is
+    /// filled with the block transfers that this client has measured since its last report.
     ///
     /// # Errors
     /// [`RouteError`]; the next report replaces this one.
@@ -143,8 +141,8 @@ impl Routing {
         self.call_any(report, self.config.deadline_after(timeout), call).await
     }
 
-    /// Reports the block transfers to this client since the last report, if there were any. `worker`
-    /// identifies the engine of this client.
+    /// Reports the block transfers to this client since the last report, if there were any. `worker` identifies this client's
+    /// engine.
     ///
     /// # Errors
     /// As [`Routing::report`]; the measurements are lost.
@@ -174,8 +172,8 @@ impl Routing {
         self.call_any(request, self.config.deadline_after(timeout), call).await
     }
 
-    /// Sends a request to the router through one node after the other, until one returns the router's answer or its
-    /// refusal. Fails with `Unanswered` if the attempts or the time run out.
+    /// Sends a request to the router through each node in order, until one returns the router's response or refusal. Fails
+    /// with `Unanswered` if the attempts or the time run out.
     async fn call_any<Q: Clone, A>(
         &self,
         request: Q,
@@ -189,8 +187,8 @@ impl Routing {
     }
 }
 
-/// Decides whether a failed call is repeated through the next node. A refusal of the router ends the attempts, because
-/// every node forwards to the same router.
+/// Decides whether a failed call is retried through the next node. A router refusal stops the attempts, because every node
+/// forwards to the same router.
 fn stop_at_refusal(failure: CallFailure<'_>) -> ControlFlow<RouteError> {
     if let CallFailure::Status(status) = failure
         && let Some(error) = refusal(status)

@@ -48,7 +48,7 @@ impl Admin {
         }
     }
 
-    /// Lists the nodes of the cluster. Any node can answer, within the default deadline.
+    /// Lists the cluster's nodes. Any node can respond, within the default deadline.
     ///
     /// # Errors
     /// [`DiscoveryError::Unreachable`] names each node that was tried, and the cause;
@@ -60,7 +60,7 @@ impl Admin {
     /// Returns how many bytes of this client's namespace fit into `nodes`, which are from [`Self::nodes`].
     ///
     /// # Errors
-    /// [`CallError`] if no node answers.
+    /// [`CallError`] if no node responds.
     pub async fn capacity(&self, nodes: &[v1::Node]) -> Result<ClusterCapacity, CallError> {
         let policy = self.policy().await?.policy.unwrap_or_default();
         let mut specs = self.namespaces().await?.into_iter().filter_map(|namespace| namespace.spec);
@@ -71,7 +71,7 @@ impl Admin {
     /// Returns the status of a node from [`Self::nodes`].
     ///
     /// # Errors
-    /// [`StatusError`] if the node does not answer within the default deadline, or another node has its address.
+    /// [`StatusError`] if the node does not respond within the default deadline, or another node has its address.
     pub async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
         let address = &node.control_address;
         let status = self.status(address).await?;
@@ -88,7 +88,7 @@ impl Admin {
     /// Returns the status of whichever node has this address.
     ///
     /// # Errors
-    /// [`StatusError`] if the node does not answer within the default deadline.
+    /// [`StatusError`] if the node does not respond within the default deadline.
     pub async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
         let Some(control_peer) = ControlPeer::new(address, self.config.tls.as_ref()) else {
             return Err(status_error(address, "malformed address; write HOST:PORT"));
@@ -102,10 +102,10 @@ impl Admin {
         }
     }
 
-    /// Lists the pins of the caller's namespace, as known to the node that answers.
+    /// Lists the pins in the caller's namespace, as known to the responding node.
     ///
     /// # Errors
-    /// [`CallError`] if no node answers.
+    /// [`CallError`] if no node responds.
     pub async fn pins(&self, timeout: Option<Duration>) -> Result<v1::ListPinsResponse, CallError> {
         let call = async |channel, request| {
             let mut service = RetentionClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
@@ -125,7 +125,7 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Deletes a namespace that has no pins, and starts the purge of its blocks. Returns false if it does not exist.
+    /// Deletes a namespace that has no pins, and starts purging its blocks. Returns false if it does not exist.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -136,7 +136,7 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Orders all nodes to erase the blocks of a model or a layout. [`Self::purges`] shows when they have done so.
+    /// Orders all nodes to erase a model's or a layout's blocks. [`Self::purges`] shows when they have done so.
     ///
     /// # Errors
     /// [`CallError`]. A repeated call also erases the blocks that were put in between.
@@ -167,10 +167,10 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Lists all namespaces and their pinned bytes, as known to the node that answers.
+    /// Lists all namespaces and their pinned bytes, as known to the responding node.
     ///
     /// # Errors
-    /// [`CallError`] if no node answers.
+    /// [`CallError`] if no node responds.
     pub async fn namespaces(&self) -> Result<Vec<v1::NamespaceUse>, CallError> {
         let request = v1::ListNamespacesRequest {};
         let call = async |channel, request| OperateClient::new(channel).list_namespaces(request).await;
@@ -189,17 +189,16 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Returns the cluster policy, as known to the node that answers.
+    /// Returns the cluster policy, as known to the responding node.
     ///
     /// # Errors
-    /// [`CallError`] if no node answers.
+    /// [`CallError`] if no node responds.
     pub async fn policy(&self) -> Result<v1::ReadPolicyResponse, CallError> {
         let call = async |channel, request| OperateClient::new(channel).read_policy(request).await;
         self.cluster.call_any(v1::ReadPolicyRequest {}, None, RetryPolicy::FewNodes, call).await
     }
 
-    /// Starts to drain a node: its blocks are copied to other nodes. False if the node is being drained
-    /// already.
+    /// Starts draining a node: its blocks are copied to other nodes. Returns false if the node is already draining.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
@@ -221,10 +220,10 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Returns the progress of drains and repairs, as known to the node that answers.
+    /// Returns drain and repair progress, as known to the responding node.
     ///
     /// # Errors
-    /// [`CallError`] if no node answers.
+    /// [`CallError`] if no node responds.
     pub async fn progress(&self) -> Result<v1::ReadProgressResponse, CallError> {
         let call = async |channel, request| OperateClient::new(channel).read_progress(request).await;
         self.cluster.call_any(v1::ReadProgressRequest {}, None, RetryPolicy::FewNodes, call).await
@@ -242,7 +241,7 @@ impl Admin {
         Ok(answer.changed)
     }
 
-    /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one.
+    /// Changes the target number of directory nodes, and returns whether it differs from the previous one.
     ///
     /// # Errors
     /// [`CallError`]; a refusal names the fix.
@@ -273,8 +272,8 @@ impl Admin {
         Ok(SaltSecret::new(&response.secret))
     }
 
-    /// Allows the nodes to write commands up to `version` to the Raft logs, which completes an upgrade. Zero stands for
-    /// the newest version that the answering node knows.
+    /// Allows the nodes to write commands up to `version` to the Raft logs, which completes an upgrade. Zero stands for the
+    /// newest version that the responding node knows.
     ///
     /// # Errors
     /// [`CallError`]; a refusal names the nodes that do not support the version.

@@ -1,4 +1,4 @@
-//! Single-flight prefill: of all workers that miss a block, one computes it and the others load it.
+//! Single-flight prefill: when several workers miss a block, one computes it and the others load it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub struct ClaimGrant {
     pub expires_at_ms: u64,
 }
 
-/// The claim status of the first missing block of a chain.
+/// The claim status of a chain's first missing block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClaimStatus {
     /// The whole chain is stored: load it.
@@ -46,10 +46,10 @@ pub enum ClaimStatus {
     },
 }
 
-/// The result of a request for a claim.
+/// The result of a claim request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClaimResult {
-    /// Number of stored blocks from the start of the chain.
+    /// Number of leading blocks in the chain that are stored.
     pub present_blocks: usize,
     /// The claim status of the block after those.
     pub status: ClaimStatus,
@@ -73,14 +73,14 @@ pub enum PrefillDecision {
     Load,
     /// Load the stored prefix and compute the rest. No other worker computes it while the claim is valid.
     Compute {
-        /// Number of stored blocks from the start of the chain.
+        /// Number of leading blocks in the chain that are stored.
         present_blocks: usize,
         /// The claim on the block after those.
         grant: ClaimGrant,
     },
     /// Another worker still computed the block at the timeout. Wait again if it makes progress, or compute.
     StillClaimed {
-        /// Number of stored blocks from the start of the chain.
+        /// Number of leading blocks in the chain that are stored.
         present_blocks: usize,
     },
     /// Compute the blocks that a lookup does not find: the cluster could not coordinate the workers in time
@@ -90,7 +90,7 @@ pub enum PrefillDecision {
 
 /// Claims on missing blocks, from [`Client::claims`](crate::Client::claims).
 ///
-/// Of all workers that miss a block, the worker with the claim computes it, and the others load it.
+/// When several workers miss a block, the one with the claim computes it, and the others load it.
 pub struct Claims {
     config: Arc<ClientConfig>,
     cluster: Arc<ClusterCaller>,
@@ -101,11 +101,11 @@ impl Claims {
         Self { config: Arc::clone(config), cluster: Arc::clone(cluster) }
     }
 
-    /// Requests the exclusive right to compute the first block of a chain that no node stores. The result states whether
-    /// the caller has received this claim, another worker holds it, or the whole chain is stored.
+    /// Requests the exclusive right to compute the first block in a chain that no node stores. The result states whether the
+    /// caller has received this claim, another worker holds it, or the whole chain is stored.
     ///
-    /// `claimant` has 1 to 128 bytes and is unique among workers; the same claimant gets the same claim
-    /// again. The claim ends after `ttl` unless it is renewed, and when the block is put.
+    /// `claimant` has 1 to 128 bytes and is unique among workers; the same claimant gets the same claim again. The claim
+    /// expires after `ttl` unless it is renewed, and is released when the block is put.
     ///
     /// # Errors
     /// [`CallError`]: compute the block without a claim.
@@ -123,7 +123,7 @@ impl Claims {
         };
         let answer = self.cluster.call_any(request, timeout, RetryPolicy::FewNodes, request_claim).await?;
 
-        // `request_claim` has checked that the answer has a claim only if a block of the chain is missing.
+        // `request_claim` has checked that the response has a claim only if a block in the chain is missing.
         let present_blocks = (answer.present_blocks as usize).min(chain.len());
         let status = match answer.result {
             Some(Claimed::Granted(granted)) => {
@@ -180,8 +180,8 @@ impl Claims {
         key: BlockKey,
         timeout: Option<Duration>,
     ) -> Result<WatchResult, CallError> {
-        // The node answers a tenth before the deadline. On a busy host, an answer at the last moment would arrive late, and a
-        // healthy node would count as failed. A wait of zero would last until the deadline.
+        // The node responds when a tenth of the time is left. On a busy host, a last-moment response would arrive late, and a
+        // healthy node would count as failed. A zero wait would last until the deadline.
         let time_left = time_until(self.config.deadline_after(timeout));
         let wait_ms = millis(time_left - time_left / 10).max(1);
         let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms };
@@ -197,7 +197,7 @@ impl Claims {
     /// Decides what the caller should do with a chain: claims its first missing block, or waits for the
     /// worker that computes it.
     ///
-    /// Returns within `timeout` and never fails: if the cluster cannot decide in time, the answer is
+    /// Returns within `timeout` and never fails: if the cluster cannot decide in time, the result is
     /// [`PrefillDecision::ComputeUnclaimed`].
     pub async fn single_flight(
         &self,

@@ -1,8 +1,8 @@
-//! The cluster that a client keeps to (INV-MEMBER).
+//! The cluster that a client is bound to (INV-MEMBER).
 //!
-//! Seeds are only addresses at which to look for nodes. A new client adopts the cluster of its seeds, and refuses seeds
-//! of two clusters. From then on it rejects every other cluster, with one exception: the client follows a cluster of the
-//! same name once no node of the old one serves. An engine therefore outlives a cluster that has lost all its disks.
+//! Seeds are only addresses at which to look for nodes. A new client adopts its seeds' cluster, and refuses seeds from two
+//! clusters. From then on it rejects every other cluster, with one exception: the client follows a cluster with the same name
+//! once no node in the old one is serving. An engine therefore outlives a cluster that has lost all its disks.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,10 +36,10 @@ impl ClusterChoice {
     }
 
     /// Asks all seeds for their cluster and adopts it, if the client has several seeds and no cluster yet. If no seed
-    /// answers, the client stays without a cluster, and adopts that of the next response.
+    /// responds, the client stays without a cluster, and adopts the one in the next response.
     ///
     /// # Errors
-    /// The seeds belong to two clusters, or their comparison has not ended by `deadline`.
+    /// The seeds belong to two clusters, or their comparison has not finished by `deadline`.
     pub(super) async fn choose_cluster(&self, deadline: Instant) -> Result<(), NodeFailures> {
         let seeds = self.topology.seeds();
         if seeds.len() == 1 || self.topology.cluster().is_some() {
@@ -58,8 +58,8 @@ impl ClusterChoice {
         Err(seeds[0].health.failure(cause).into())
     }
 
-    /// Changes to a new cluster with the name of the client's cluster, if a seed belongs to such a cluster and no node of
-    /// the old cluster serves. An engine therefore continues after its cluster was set up again. Uses at most half of the
+    /// Switches to a new cluster with the same name as the client's cluster, if a seed belongs to such a cluster and no node
+    /// in the old cluster is serving. An engine therefore continues after its cluster was recreated. Uses at most half the
     /// time until `deadline`.
     pub(super) async fn follow_successor(&self, deadline: Instant) {
         // A client with a configured cluster never leaves it.

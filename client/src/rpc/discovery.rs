@@ -1,4 +1,4 @@
-//! Discovery of the nodes of a cluster.
+//! Cluster node discovery.
 
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -23,10 +23,10 @@ use crate::error::DiscoveryError;
 use crate::health::{FailureCause, NodeFailure, NodeFailures};
 use crate::nodes::{ControlPeer, DataPeer, Failover, Topology};
 
-/// Nodes that are asked at once whether they can replace a detached one.
+/// Maximum nodes that are asked concurrently whether they can replace a detached one.
 const SUBSTITUTES_MAX: usize = 4;
-/// Longest wait for the answer of a detached node or of a possible substitute. It is short, because in a cluster without a
-/// leader every discovery may wait that long.
+/// Timeout for a response from a detached node or a possible substitute. It is short, because in a cluster without a leader
+/// every discovery may wait that long.
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Fetches the list of nodes, and keeps the client's [`Topology`] up to date with it.
@@ -52,11 +52,11 @@ impl Discovery {
         }
     }
 
-    /// Fetches the list of nodes, updates the known nodes, and returns the list.
+    /// Fetches the node list, updates the known nodes, and returns the list.
     ///
-    /// A node is *detached* if it answers, but no longer exchanges block locations with its cluster. If the answering
-    /// node is detached, the client sends its calls to a substitute until that node has recovered. Without a substitute
-    /// the client stays, because a detached node still serves its own blocks.
+    /// A node is *detached* if it responds, but no longer exchanges block locations with its cluster. If the responding node
+    /// is detached, the client sends its calls to a substitute until that node has recovered. Without a substitute the client
+    /// stays, because a detached node still serves its own blocks.
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         let deadline = self.config.deadline_after(None);
         self.cluster_choice.follow_successor(deadline).await;
@@ -97,8 +97,8 @@ impl Discovery {
         Ok(answer)
     }
 
-    /// Looks for a node to call in place of a detached one, by asking up to [`SUBSTITUTES_MAX`] of the `candidates` at
-    /// once. Returns the first node that answers and is not detached itself, with its list of nodes.
+    /// Looks for a node to call in place of a detached one, by asking up to [`SUBSTITUTES_MAX`] of the `candidates`
+    /// concurrently. Returns the first node that responds and is not detached itself, with its node list.
     async fn find_substitute(
         &self,
         candidates: Vec<Arc<ControlPeer>>,
@@ -127,8 +127,8 @@ impl Discovery {
         None
     }
 
-    /// Asks one node after the other for its list of nodes, and updates the known nodes from the first answer. Returns
-    /// the address of the answering node, and the answer. If no node answers, asks the node on this host. If that fails too,
+    /// Requests the node list from each node in order, and updates the known nodes from the first response. Returns the
+    /// responding node's address and the response. If no node responds, tries the node on this host. If that fails too,
     /// checks whether a seed has the wrong port, so that the error can name the right one.
     async fn nodes_of_any(
         &self,
@@ -177,7 +177,7 @@ impl Discovery {
         Err(discovery_error(failures, self.config.cluster))
     }
 
-    /// Continues with the node on this host in place of absent seeds. Returns its answer, unless the client has meanwhile
+    /// Continues with the node on this host in place of absent seeds. Returns its response, unless the client has meanwhile
     /// adopted another cluster.
     fn accept_local_seed(
         &self,
@@ -195,8 +195,7 @@ impl Discovery {
         Some(answer)
     }
 
-    /// Asks one node for its list of nodes, even if that node is paused. Updates the known nodes and the health of the
-    /// node.
+    /// Requests the node list from one node, even if that node is paused. Updates the known nodes and the node's health.
     pub(crate) async fn nodes_of(
         &self,
         control_peer: &ControlPeer,
@@ -209,8 +208,8 @@ impl Discovery {
         call.await
     }
 
-    /// Handles the result of asking one node for its list of nodes: updates the known nodes, and records the outcome in
-    /// the node's health. Returns the answer, unless the call has failed or the node belongs to another cluster.
+    /// Handles the result of one node list request: updates the known nodes, and records the outcome in the node's health.
+    /// Returns the response, unless the call has failed or the node belongs to another cluster.
     fn accept_nodes(
         &self,
         control_peer: &ControlPeer,
@@ -226,8 +225,7 @@ impl Discovery {
         }
         control_peer.health.record_success();
 
-        // The list of a detached node is outdated, and still names that node as up. It must not overwrite the list of a
-        // substitute.
+        // A detached node's list is stale, and still shows that node as up. It must not overwrite a substitute's list.
         if !answer.is_detached || self.topology.failover().is_none() {
             self.topology.update_nodes(&answer.nodes);
         }
@@ -237,9 +235,8 @@ impl Discovery {
         Ok(answer)
     }
 
-    /// Returns the nodes for new blocks in the order of preference, usually the caller's own node first. If no node is
-    /// known to be up, first fetches the list of nodes, in at most half of the time until `deadline`. The result may be
-    /// empty.
+    /// Returns the nodes for new blocks in preference order, usually the local node first. If no node is known to be up,
+    /// first fetches the node list, in at most half the time until `deadline`. The result may be empty.
     pub(crate) async fn write_targets(
         self: &Arc<Self>,
         chain: &Chain,
@@ -278,10 +275,10 @@ fn failover_deadline(deadline: Instant) -> Instant {
     halfway_to(deadline).min(Instant::now() + SUBSTITUTE_TIMEOUT)
 }
 
-/// Asks one node for its list of nodes.
+/// Requests the node list from one node.
 ///
-/// The header with the deadline is removed. With that header, tonic could end a call that times out with an error of its
-/// own, which would count as a failure of the node however short the time was.
+/// The deadline header is removed. With it, tonic could terminate a timed-out call with its own error, which would count as a
+/// node failure however short the time was.
 async fn request_nodes(
     channel: Channel,
     mut request: Request<v1::ListNodesRequest>,
@@ -290,8 +287,8 @@ async fn request_nodes(
     DirectoryClient::new(channel).list_nodes(request).await
 }
 
-/// Returns the error of a discovery in which no node of the client's cluster has answered. If the first failure shows a
-/// mistake in the configuration, the error names that mistake. Otherwise it is `Unreachable`, which callers retry.
+/// Returns the error for a discovery in which no node in the client's cluster responded. If the first failure shows a
+/// configuration mistake, the error names that mistake. Otherwise it is `Unreachable`, which callers retry.
 fn discovery_error(failures: NodeFailures, configured_cluster: Option<ClusterId>) -> DiscoveryError {
     let are_all_about_certificates =
         failures.iter().all(|failure| matches!(failure.cause, FailureCause::Certificate(_)));

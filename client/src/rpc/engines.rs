@@ -22,8 +22,8 @@ impl EngineRegistry {
         Self { topology: Arc::clone(topology), cluster: Arc::clone(cluster) }
     }
 
-    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The client overwrites `node_id` in
-    /// the report with the id of its own node. The engine repeats the call at the interval in the response.
+    /// Registers an engine's layout, and reports its prompt tokens and speeds. The client overwrites `node_id` in the report
+    /// with the local node id. The engine repeats the call at the interval in the response.
     ///
     /// # Errors
     /// [`CallError`]; the next report replaces this one.
@@ -32,7 +32,7 @@ impl EngineRegistry {
         mut report: router::ReportEngineRequest,
         timeout: Option<Duration>,
     ) -> Result<router::ReportEngineResponse, CallError> {
-        // The report names the engine's own node. The id is zero until that node has answered a call.
+        // The report names the engine's local node. The id is zero until that node has responded to a call.
         report.node_id = self.topology.local_node().map_or(0, |node| node.0);
         let call = async |channel, request| service(channel).report_engine(request).await;
         self.cluster.call_any(report, timeout, RetryPolicy::FewNodes, call).await
@@ -52,7 +52,7 @@ impl EngineRegistry {
         Ok(answer.epochs)
     }
 
-    /// Returns what a program that keeps prompts needs to erase them: the purge epochs and the maximum age of the client's
+    /// Returns what a process that keeps prompts needs to erase them: the purge epochs and the maximum age of the client's
     /// namespace. A node that lags may return earlier epochs than a previous call has.
     ///
     /// # Errors
@@ -74,10 +74,10 @@ impl EngineRegistry {
         Ok(answer.layouts)
     }
 
-    /// Lists the served models of all namespaces, with their prompt tokens. Tenants may not call this.
+    /// Lists the served models in all namespaces, with their prompt tokens. Tenants may not call this.
     ///
     /// # Errors
-    /// [`CallError`], also if the router does not answer.
+    /// [`CallError`], also if the router does not respond.
     pub async fn served_models(&self) -> Result<Vec<router::ServedModel>, CallError> {
         let request = router::ListModelsRequest {};
         let call = async |channel, request| service(channel).list_models(request).await;

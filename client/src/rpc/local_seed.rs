@@ -1,6 +1,6 @@
 //! The node on this host as a substitute for seeds that no longer exist, for example after an autoscaler has replaced them.
 //!
-//! A host may have nodes of several clusters, so the node must prove that it belongs to the client's one (INV-MEMBER).
+//! A host may have nodes from several clusters, so the node must prove that it belongs to the client's cluster (INV-MEMBER).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub(super) fn are_all_absent(failures: &NodeFailures) -> bool {
     failures.iter().all(|failure| failure.cause.is_absence())
 }
 
-/// Returns a node on this host with its list of nodes, if it is verifiably in the client's cluster: it has the cluster id
-/// that the client knows, or it recognizes one of the client's seeds. Returns `None` if nodes of two clusters do so.
+/// Returns a node on this host with its node list, if it is verifiably in the client's cluster: it has the cluster id that
+/// the client knows, or it recognizes one of the client's seeds. Returns `None` if nodes from two clusters do so.
 pub(super) async fn find_local_seed(
     config: &ClientConfig,
     topology: &Topology,

@@ -1,7 +1,6 @@
-//! Calls to the gRPC services of nodes: one node after the other is called until one answers.
+//! gRPC calls with failover: nodes are tried in order until one responds.
 //!
-//! Calls that change something may be repeated at the next node, because all of them are idempotent
-//! (INV-IDEMPOTENT).
+//! Mutating calls may be retried on the next node, because they are all idempotent (INV-IDEMPOTENT).
 
 mod admin;
 mod claims;
@@ -42,7 +41,7 @@ pub(crate) use wrong_port::examine_seeds;
 /// Maximum number of attempts for one client call, including the first.
 pub(crate) const CALL_ATTEMPTS_MAX: u32 = 3;
 
-/// Error of a call that changes the state of the cluster.
+/// Error from a call that changes cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The request is invalid.
@@ -79,7 +78,7 @@ impl Classified for CallError {
 /// How long one node may take, and how many nodes are called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
-    /// An equal share of the time for each of at most `CALL_ATTEMPTS_MAX` nodes.
+    /// An equal time share for each of at most `CALL_ATTEMPTS_MAX` nodes.
     FewNodes,
     /// Every seed and fallback node is tried. Each gets the same share of the remaining time as with `FewNodes`.
     AllNodes,
@@ -97,7 +96,7 @@ pub(crate) enum CallFailure<'a> {
     Timeout,
 }
 
-/// The answer of one node, or why there is none.
+/// One node's response, or why there is none.
 pub(crate) type PeerResult<'a, A> = Result<A, CallFailure<'a>>;
 
 /// What a failed call has done to the state of the cluster.
@@ -131,7 +130,7 @@ impl CallFailure<'_> {
     }
 }
 
-/// Sends the requests that any node of the cluster can execute, and keeps the list of nodes fresh meanwhile.
+/// Sends the requests that any cluster node can execute, and keeps the node list fresh meanwhile.
 pub(crate) struct ClusterCaller {
     config: Arc<ClientConfig>,
     peers: Arc<PeerCaller>,
@@ -174,11 +173,10 @@ impl ClusterCaller {
         }
     }
 
-    /// Sends a request to one node after the other until one answers, and records each result in the health of its node.
+    /// Sends a request to each node in order until one responds, and records each result in that node's health.
     ///
-    /// `on_failure` examines each failure, and ends the attempts with `Break` if all other nodes would refuse the request
-    /// too. That refusal is the inner error. The outer error has the failures of the nodes, if the attempts or the time
-    /// run out.
+    /// `on_failure` examines each failure, and stops the attempts with `Break` if all other nodes would refuse the request
+    /// too. That refusal is the inner error. The outer error has the node failures, if the attempts or the time run out.
     pub(crate) async fn call_peers<Q: Clone, A, E>(
         &self,
         request: Q,
@@ -195,9 +193,8 @@ impl ClusterCaller {
     }
 }
 
-/// Decides whether the result from one node ends a call, and records it in the health of that node. Returns `Break` with
-/// the answer, or with the refusal that `on_failure` has recognized. Otherwise returns `Continue` with the cause of the
-/// failure.
+/// Decides whether the result from one node ends a call, and records it in that node's health. Returns `Break` with the
+/// response, or with the refusal that `on_failure` has recognized. Otherwise returns `Continue` with the failure cause.
 fn stop_at_answer_or_refusal<A, E>(
     control_peer: &ControlPeer,
     result: PeerResult<'_, A>,
@@ -222,7 +219,7 @@ fn stop_at_answer_or_refusal<A, E>(
 
     let cause = failure.cause();
     match cause {
-        // The node has answered, for example that it has no leader. It may still serve reads.
+        // The node responded, for example that it has no leader. It may still serve reads.
         FailureCause::Unavailable(_) => control_peer.health.record_success(),
         // These errors may concern only this call, so the node is not paused.
         FailureCause::Failed(_) | FailureCause::OtherBuild(_) => {}
@@ -231,8 +228,8 @@ fn stop_at_answer_or_refusal<A, E>(
     ControlFlow::Continue(cause)
 }
 
-/// Records a failed lookup or listing of nodes in the health of the node, and returns the cause. A working node answers
-/// such calls without a leader, so every error except a refusal of this client pauses the node.
+/// Records a failed lookup or node listing in the node's health, and returns the cause. A working node serves such calls
+/// without a leader, so every error pauses the node, unless the node refused this client.
 pub(crate) fn record_read_failure(control_peer: &ControlPeer, failure: CallFailure<'_>) -> FailureCause {
     if matches!(failure, CallFailure::Timeout) {
         // `call_peer` has recorded the timeout.
@@ -262,7 +259,7 @@ pub(crate) fn attempt_deadline(deadline: Instant, attempts: usize) -> Instant {
     now + time_left / attempts
 }
 
-/// The deadline of a step that leaves half of the time until `deadline` for the later steps.
+/// Returns a step deadline that leaves half the time until `deadline` for later steps.
 pub(crate) fn halfway_to(deadline: Instant) -> Instant {
     attempt_deadline(deadline, 2)
 }

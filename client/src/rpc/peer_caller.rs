@@ -1,6 +1,6 @@
-//! The attempts of a gRPC call: the order of the nodes, the time for each, and the headers.
+//! gRPC call attempts: node order, time per node, and headers.
 //!
-//! The caller decides what an answer or a failure means.
+//! The caller decides what a response or a failure means.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -38,12 +38,12 @@ impl PeerCaller {
         Self { topology: Arc::clone(topology), cluster_choice: Arc::clone(cluster_choice), named_namespace }
     }
 
-    /// Sends a request to one node after the other, and passes each answer or failure to `on_result`. Its `Break` ends
-    /// the attempts with that value, and its `Continue` names the cause for trying the next node. If the attempts or the
-    /// time run out, returns why each node has failed.
+    /// Sends a request to each node in order, and passes each response or failure to `on_result`. Its `Break` stops the
+    /// attempts with that value, and its `Continue` names the cause for trying the next node. If the attempts or the time run
+    /// out, returns why each node has failed.
     ///
-    /// Nodes that are paused after a failure are skipped. `on_result` must record answers and errors in the health of the
-    /// node. Timeouts are recorded here.
+    /// Nodes that are paused after a failure are skipped. `on_result` must record responses and errors in the node's health.
+    /// Timeouts are recorded here.
     pub(crate) async fn try_peers<Q: Clone, A, T>(
         &self,
         request: Q,
@@ -64,7 +64,7 @@ impl PeerCaller {
             if attempts_left == 0 || now >= deadline {
                 break;
             }
-            // Checked directly before the call: at the end of a pause only one call is admitted.
+            // Checked right before the call: when a pause expires, only one call is admitted.
             if !control_peer.health.admits(now) {
                 if let Some(cause_of_pause) = control_peer.health.current_failure() {
                     failures.push(cause_of_pause);
@@ -100,8 +100,8 @@ impl PeerCaller {
         }
     }
 
-    /// Calls one node, even if it is paused, and returns what `on_result` makes of the answer or the failure. A timeout
-    /// is recorded in the node's health, unless the time until `until` was too short for an answer.
+    /// Calls one node, even if it is paused, and returns the result of applying `on_result` to the response or failure. A
+    /// timeout is recorded in the node's health, unless the time until `until` was too short for a response.
     pub(crate) async fn call_peer<Q, A, T>(
         &self,
         control_peer: &ControlPeer,

@@ -1,12 +1,12 @@
 //! The cache salts that a gateway sends to engines.
 //!
-//! A salt is part of every block hash of a prompt. A caller that knows a tenant's salt can test whether a guessed prompt
-//! is cached, so a default salt must not be guessable.
+//! A salt is part of every block hash in a prompt. A caller that knows a tenant's salt can test whether a guessed prompt is
+//! cached, so a default salt must not be guessable.
 
 /// Length of the longest cache salt that vLLM accepts.
 const SALT_BYTES_MAX: usize = 128;
 
-/// The key from which the default salts of a gateway's tenants are derived.
+/// The key from which a gateway derives its tenants' default salts.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SaltSecret([u8; blake3::KEY_LEN]);
 
@@ -20,14 +20,14 @@ impl SaltSecret {
         Self::new(uuid::Uuid::new_v4().as_bytes())
     }
 
-    /// Returns the default salt of a tenant. It reveals neither the secret nor the salt of another tenant.
+    /// Returns a tenant's default salt. It reveals neither the secret nor another tenant's salt.
     pub fn tenant_salt(&self, tenant: &str) -> String {
         blake3::keyed_hash(&self.0, tenant.as_bytes()).to_string()
     }
 }
 
-/// Returns the salt for the blocks of a request, from the salt of its tenant and the salt that its client has `requested`.
-/// The result is empty if both are. `tenant_salt` must not contain a slash.
+/// Returns the salt for a request's blocks, from its tenant's salt and the salt that its client has `requested`. The result
+/// is empty if both are. `tenant_salt` must not contain a slash.
 pub fn combine_salts(tenant_salt: &str, requested: &str) -> String {
     // The slash keeps a client from producing the salt of another tenant.
     let salt =

@@ -1,7 +1,7 @@
 //! The comparison of a new client's seeds, which must all belong to one cluster (INV-MEMBER).
 //!
-//! The comparison runs in a task of its own, so that it outlives the call that starts it. Within the few milliseconds of
-//! a lookup, only the fastest seed would answer.
+//! The comparison runs in a separate task, so that it outlives the call that starts it. Within the few milliseconds of a
+//! lookup, only the fastest seed would respond.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use crate::config::CONNECT_TIMEOUT;
 use crate::health::{FailureCause, SeedCluster, SeedConflict};
 use crate::nodes::ControlPeer;
 
-/// How long a client waits for nodes to name their cluster: for the first seed of a comparison, and for a node of its old
+/// How long a client waits for nodes to name their cluster: for the first seed in a comparison, and for a node in its old
 /// cluster before it follows a successor. The call may have to connect first.
 pub(super) const CLUSTER_ANSWER_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
 
@@ -27,8 +27,8 @@ type SharedVerdict = Shared<BoxFuture<'static, SeedVerdict>>;
 
 /// The latest comparison, which concurrent calls share.
 pub(super) struct SeedComparison {
-    /// How long a comparison waits for the other seeds after the first one has answered. It is short, because the first calls
-    /// of a client wait this long if a seed is silent.
+    /// How long a comparison waits for the other seeds after the first one responds. It is short, because a client's first
+    /// calls wait this long if a seed is silent.
     others_timeout: Duration,
     latest: Mutex<Option<SharedVerdict>>,
 }
@@ -36,13 +36,13 @@ pub(super) struct SeedComparison {
 /// The result of a comparison.
 #[derive(Clone, Debug)]
 pub(super) enum SeedVerdict {
-    /// All seeds that have answered belong to this cluster.
+    /// All seeds that responded belong to this cluster.
     OneCluster(ClusterLabel),
     TwoClusters(Box<SeedConflict>),
     NoAnswer,
 }
 
-/// The answer of a node to the question which cluster it belongs to.
+/// A node's response that names its cluster.
 pub(super) struct ClusterResponse {
     pub(super) peer: Arc<ControlPeer>,
     pub(super) cluster: ClusterLabel,
@@ -82,8 +82,8 @@ impl ClusterResponse {
     }
 }
 
-/// Asks a node which cluster it belongs to, without a time limit and without changing the node's health. If the call
-/// fails or its answer is invalid, the error is `peer` itself, so that the caller of several nodes knows which one has
+/// Asks a node which cluster it belongs to, without a time limit and without changing the node's health. If the call fails or
+/// its response is invalid, the error is `peer` itself, so that a caller that queries several nodes knows which one has
 /// failed.
 pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterResponse, Arc<ControlPeer>> {
     let mut service = DirectoryClient::new(peer.channel.clone());
@@ -112,8 +112,8 @@ async fn compare(
     verdict
 }
 
-/// Asks all seeds for their cluster at once, and returns the answers that arrive in time. After the first answer, the
-/// other seeds get only `others_timeout`. If no seed answers, those whose call is still open are paused.
+/// Asks all seeds for their cluster concurrently, and returns the responses that arrive in time. After the first response,
+/// the other seeds get only `others_timeout`. If no seed responds, those whose call is still open are paused.
 async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -> Vec<ClusterResponse> {
     let mut until = Instant::now() + CLUSTER_ANSWER_TIMEOUT;
     let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
@@ -137,10 +137,10 @@ async fn collect_answers(seeds: &[Arc<ControlPeer>], others_timeout: Duration) -
     answers
 }
 
-/// Decides from the answers of the seeds whether they belong to one cluster. `earlier_conflict` is the conflict that the
-/// previous comparison has found, which stands until both of its seeds have answered again.
+/// Decides from the seeds' responses whether they belong to one cluster. `earlier_conflict` is the conflict that the previous
+/// comparison has found, which stands until both its seeds have responded again.
 fn decide(answers: &[ClusterResponse], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
-    // The silence of a seed does not end a conflict, because the remaining seed may be the wrong one.
+    // A silent seed does not resolve a conflict, because the remaining seed may be the wrong one.
     if let Some(conflict) = earlier_conflict {
         let have_both_answered =
             has_answered(answers, &conflict.one) && has_answered(answers, &conflict.other);

@@ -1,6 +1,6 @@
-//! Detection of a seed that requires TLS or has the block port of a node, and the search for the right port.
+//! Detects a seed that requires TLS or points to a node's block port, and searches for the right port.
 //!
-//! The HTTP port of a node names the right port in its answer. The block port only closes a gRPC connection.
+//! A node's HTTP port names the right port in its response. The block port only closes a gRPC connection.
 
 use std::time::{Duration, Instant};
 
@@ -21,16 +21,16 @@ const LISTEN_PORT_DEFAULT: u16 = 7400;
 /// Time limit for the examination of all seeds. The examination only improves an error, and delays that error this long.
 const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Improves the error for a user who has configured the block port of a node in place of its gRPC port, or no
-/// certificate for a node with TLS.
+/// Improves the error for a user who has configured a node's block port instead of its gRPC port, or no certificate for a
+/// node with TLS.
 ///
-/// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the cause of the
-/// failure becomes `BlockPort`, with the right port if it can be found. Returns by `deadline`.
+/// Connects to each suspicious address in `failures` with the block protocol. If that succeeds, the failure cause becomes
+/// `BlockPort`, with the right port if it can be found. Returns by `deadline`.
 pub(crate) async fn examine_seeds(config: &ClientConfig, failures: &mut NodeFailures, deadline: Instant) {
     let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
     let tls = config.tls.as_ref();
     for failure in failures.iter_mut() {
-        // An address that has answered once has the right port.
+        // An address that has responded once has the right port.
         if failure.node.is_some() {
             continue;
         }
@@ -72,8 +72,8 @@ async fn requires_tls(address: &str) -> std::io::Result<bool> {
     Ok(response_start == ALERT_START)
 }
 
-/// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and
-/// returns the one at which that same node answers.
+/// Looks for the gRPC port of the `node` whose block port is at `block_address`. Tries the two usual ports, and returns the
+/// one at which that same node responds.
 async fn find_listen_port(block_address: &str, node: &PeerInfo, tls: Option<&Tls>) -> Option<u16> {
     let HostPort { host, port: block_port } = block_address.parse().ok()?;
     // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.

@@ -5,8 +5,8 @@
 //! another worker. An announcement takes one round trip, and covers all blocks that arrived since the previous one. It is
 //! only a hint: the directory remains authoritative.
 //!
-//! A node that does not answer receives no announcements for a while, because it must not slow down puts (INV-HARMLESS).
-//! It learns of the blocks from the log.
+//! A node that does not respond receives no announcements for a while, because it must not slow down puts (INV-HARMLESS).
+//! That node learns about the blocks from the log.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ use crate::roles::{AnnouncedReplica, Roles};
 const ANNOUNCE_BLOCKS_MAX: usize = 8_192;
 /// Largest number of blocks that wait to be announced. Further blocks appear when the directory has them.
 const ANNOUNCE_QUEUE_MAX: usize = 65_536;
-/// Time during which a node that did not answer receives no announcements, so that it does not delay every put
+/// Time during which a node that did not respond receives no announcements, so that it does not delay every put
 /// (INV-HARMLESS).
 const PEER_PAUSE: Duration = Duration::from_secs(1);
 /// Announcements that all nodes together may send to a directory node per second.
@@ -39,7 +39,7 @@ const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_millis(80);
 /// Size of a block in an announcement: 4 bytes of namespace and 32 of key.
 const BLOCK_BYTES: usize = 36;
 
-/// Announces the new blocks of this node, and receives those of other nodes.
+/// Announces this node's new blocks, and receives announcements from other nodes.
 #[derive(Debug)]
 pub(crate) struct Announcer {
     cluster_id: ClusterId,
@@ -59,7 +59,7 @@ struct Announcement {
     block: BlockId,
     /// How long the put of the block waits at most.
     timeout: Duration,
-    /// Notifies the put when the announcement has been answered or has timed out.
+    /// Notifies the put when the announcement has been acknowledged or has timed out.
     ack: oneshot::Sender<()>,
 }
 
@@ -88,9 +88,8 @@ impl Announcer {
         }
     }
 
-    /// Queues the announcement of a new block, and waits until it was sent to the directory nodes or the timeout has
-    /// passed. Returns at once if the queue is full, or if the next announcement is more than a quarter of the timeout
-    /// away.
+    /// Queues an announcement for a new block, and waits until it was sent to the directory nodes or the timeout has passed.
+    /// Returns immediately if the queue is full, or if the next announcement is more than a quarter of the timeout away.
     pub(crate) async fn announce(&self, block: BlockId, timeout: Duration) {
         // A single node needs no announcement, which would cost two thread switches.
         if self.control.read().node_count() <= 1 {
@@ -98,7 +97,7 @@ impl Announcer {
         }
 
         let (ack, acked) = oneshot::channel();
-        // A put does not wait for the end of a long pause, which would limit the rate of puts (INV-HARMLESS).
+        // A put does not wait out a long pause, which would limit the put rate (INV-HARMLESS).
         let should_wait = !self.pacer.is_paused_for(timeout / 4);
         let is_queued = self.sender.try_send(Announcement { block, timeout, ack }).is_ok();
         if is_queued && should_wait {
@@ -151,11 +150,11 @@ impl Announcer {
         Ok(())
     }
 
-    /// Announces a batch to the directory nodes that are up, and waits for their answers. Does nothing while this node is
+    /// Announces a batch to the directory nodes that are up, and waits for their responses. Does nothing while this node is
     /// not registered.
     ///
-    /// `paused_until` has the nodes that are skipped because they have not answered recently. A node that does not
-    /// confirm this batch is added to it.
+    /// `paused_until` has the nodes that are skipped because they have not responded recently. A node that does not confirm
+    /// this batch is added to it.
     async fn send(&self, batch: &[Announcement], paused_until: &mut FxHashMap<NodeId, Instant>) {
         let Some(incarnation) = self.registration.incarnation() else { return };
         let own_id = self.control.node_id();

@@ -1,4 +1,4 @@
-//! Single-flight prefill: claims on missing blocks, and waiting until they end.
+//! Single-flight prefill: claiming missing blocks, and waiting for claims to end.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,7 +23,7 @@ pub struct ClaimGrant {
     pub expires_at_ms: u64,
 }
 
-/// State of the claim on a block.
+/// A block's claim state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimState {
     /// The caller has the claim.
@@ -39,7 +39,7 @@ pub enum ClaimState {
     Present,
 }
 
-/// The answer to a claim, with its position in the log.
+/// The response to a claim request, with its log position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimResult {
     /// The state of the claim.
@@ -50,7 +50,7 @@ pub struct ClaimResult {
     pub log_index: LogIndex,
 }
 
-/// Why a wait ended.
+/// Why a wait for a claim ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchResult {
     /// The block is stored: look it up.
@@ -144,8 +144,8 @@ impl ClaimCalls {
         }
     }
 
-    /// Waits until a block is stored, its claim ends, or the deadline passes. `is_stored_here` returns whether this
-    /// node's own store has the block.
+    /// Waits until a block is stored, its claim ends, or the deadline passes. `is_stored_here` returns whether the local
+    /// store has the block.
     pub(crate) async fn watch(
         &self,
         id: BlockId,

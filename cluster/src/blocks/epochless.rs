@@ -1,7 +1,7 @@
-//! The layouts of engines from before 0.1.0, whose keys have no purge epoch (INV-UPGRADE).
+//! Layouts from engines older than 0.1.0, whose keys have no purge epoch (INV-UPGRADE).
 //!
 //! No engine loads their blocks any more, but the blocks contain users' prompts until they are evicted. An epoch cannot
-//! revoke them, so the purge of a served model selects them by the tag that their engine has registered.
+//! revoke them, so a model purge selects them by the tag that their engine has registered.
 
 use std::collections::BTreeSet;
 

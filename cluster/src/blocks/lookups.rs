@@ -1,4 +1,4 @@
-//! Lookups of replicas, in either role. They return only valid replicas (INV-FENCE).
+//! Replica lookups, for both node roles. Lookups return only valid replicas (INV-FENCE).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,9 +36,9 @@ impl Lookups {
         }
     }
 
-    /// Finds the replicas of blocks in a copy of the directory that is as new as `freshness` requires, and among the
-    /// blocks that other nodes have announced. With `Freshness::Any` the call never fails: blocks are missing if no
-    /// directory node answers in time.
+    /// Finds block replicas in a directory copy that satisfies `freshness`, and among the blocks that other nodes have
+    /// announced. With `Freshness::Any` the call never fails: blocks are reported as missing if no directory node responds in
+    /// time.
     pub(crate) async fn with_freshness(
         &self,
         namespace: NamespaceId,
@@ -54,8 +54,8 @@ impl Lookups {
         self.roles.current().find_replicas(query, deadline).await
     }
 
-    /// Finds the replicas of blocks in a copy of the directory of any age, and ignores announcements. If no directory
-    /// node answers in time, the result has no replicas.
+    /// Finds block replicas in a possibly stale directory copy, and ignores announcements. If no directory node responds in
+    /// time, the result has no replicas.
     pub(crate) async fn listed_or_miss(
         &self,
         namespace: NamespaceId,
@@ -67,8 +67,8 @@ impl Lookups {
         self.find_or_miss(query, deadline).await
     }
 
-    /// Returns for each of `ids`, in their order, the nodes that have a valid replica and its tiers. The blocks may
-    /// belong to different namespaces. The result comes from a copy of the directory of any age.
+    /// Returns for each of `ids`, in their order, the nodes that have a valid replica and its tiers. The blocks may belong to
+    /// different namespaces. The result comes from a possibly stale directory copy.
     pub(crate) async fn block_copies(
         &self,
         ids: &[BlockId],
@@ -101,7 +101,7 @@ impl Lookups {
         Ok(copies)
     }
 
-    /// The replicas of a block on nodes that are down; none if no directory node answers in time.
+    /// Returns a block's replicas on nodes that are down; none if no directory node responds in time.
     pub(crate) async fn offline_replicas(
         &self,
         namespace: NamespaceId,
@@ -131,8 +131,8 @@ impl Lookups {
         offline
     }
 
-    /// Asks the directory the questions that the hint cache of a storage node could not answer, and stores the answers in
-    /// that cache: whether a block is durable on another node, and how many bytes each node uses. Never returns.
+    /// Queries the directory for the misses in a storage node's hint cache, and caches the responses: whether a block is
+    /// durable on another node, and how many bytes each node uses. Never returns.
     pub(crate) async fn fetch_hints(&self) {
         let storage_node = self.roles.storage_node();
         let hints = storage_node.hints();
@@ -140,7 +140,7 @@ impl Lookups {
             let HintRequests { blocks: ids, wants_usage } = hints.take_requests().await;
             let deadline = Instant::now() + HINT_TIMEOUT;
 
-            // Without an answer, no block counts as durable elsewhere.
+            // Without a response, no block counts as durable elsewhere.
             let copies_by_block = self.block_copies(&ids, deadline).await.unwrap_or_default();
             for (position, id) in ids.iter().enumerate() {
                 let copies = copies_by_block.get(position);
@@ -156,7 +156,7 @@ impl Lookups {
 
     /// Runs a query within half of the time until `deadline`. If it fails, all blocks are unknown.
     async fn find_or_miss(&self, query: ReplicaQuery<'_>, deadline: Instant) -> LookupResult {
-        // The caller needs the rest of its time to answer with the blocks of this node (INV-HARMLESS).
+        // The caller needs the remaining time to respond with the local blocks (INV-HARMLESS).
         let now = Instant::now();
         let half_of_remaining = deadline.saturating_duration_since(now) / 2;
         let query_deadline = now + half_of_remaining.min(REMOTE_LOOKUP_TIMEOUT);

@@ -1,5 +1,5 @@
-//! Operations on blocks: lookups, claims on missing blocks, pins, purges, and the reports of this node's
-//! blocks. Each has one type that owns its state.
+//! Block operations: lookups, claims on missing blocks, pins, purges and block reports. Each operation has one type that owns
+//! its state.
 
 mod announcements;
 mod claims;

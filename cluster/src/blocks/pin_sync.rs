@@ -1,4 +1,4 @@
-//! The transfer of pins from the control state to this node's store.
+//! Pin synchronization from the control state to the local store.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ pub trait PinTarget: Send + Sync + 'static {
     fn apply_capacity(&self) -> bool;
 }
 
-/// The arguments of one call of [`PinTarget::pin`].
+/// The arguments for one [`PinTarget::pin`] call.
 struct PinUpdate {
     id: BlockId,
     duration: Option<Duration>,
@@ -129,8 +129,8 @@ async fn apply_capacity(target: &Arc<dyn PinTarget>, pins_known: &Notify) {
     }
 }
 
-/// Returns for each block the remaining duration of its pin (`None` if it is not pinned) and the quota of its namespace.
-/// The values come from the current control state, so the order in which changes were queued does not matter.
+/// Returns for each block its remaining pin duration (`None` if it is not pinned) and its namespace's quota. The values come
+/// from the current control state, so the order in which changes were queued does not matter.
 fn pin_updates(control: &Control, blocks: &[BlockId]) -> Vec<PinUpdate> {
     let now_ms = control.time_ms();
     let pins = control.tenancy().pins();

@@ -1,4 +1,4 @@
-//! The blocks that a node has to erase, according to its copy of the control state.
+//! The blocks that a node must erase, according to its local control state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl PurgePlan {
         self.purges.iter().rposition(|purge| self.selects(purge, id))
     }
 
-    /// Whether a purge erases a block. That of a served model erases all revoked blocks of its namespace.
+    /// Whether a purge erases a block. A model purge erases all revoked blocks in its namespace.
     fn selects(&self, purge: &v1::Purge, id: &BlockId) -> bool {
         if let Some(model) = &purge.model {
             let is_revoked = self.epochs.get(&id.namespace).is_some_and(|epochs| epochs.revokes(&id.key));
@@ -47,8 +47,8 @@ impl PurgePlan {
         id.key.tag().starts_with(&purge.tag)
     }
 
-    /// Whether the namespace of a block has existed and was deleted. Namespace ids are assigned in ascending order and
-    /// never reused, so a higher id than the last assigned one belongs to a namespace that is newer than this plan.
+    /// Whether a block's namespace existed and was deleted. Namespace ids are assigned in ascending order and never reused,
+    /// so an id above the last assigned one belongs to a namespace that is newer than this plan.
     pub fn is_namespace_deleted(&self, id: &BlockId) -> bool {
         let was_created = (1..=self.last_namespace_id).contains(&id.namespace.0);
         was_created && !self.namespace_ids.contains(&id.namespace.0)

@@ -1,4 +1,4 @@
-//! Namespaces and pins: commands of callers and operators, and reads.
+//! Namespaces and pins: client commands, operator commands and reads.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::node::{ControlState, Leaders, NodeParts, Proposer, Reads};
 use crate::roles::Roles;
 use crate::state::{Control, command};
 
-/// Longest time for which a pin waits until the directory lists one of its blocks. It covers the election of a leader.
+/// Longest time for which a pin waits until the directory lists one of its blocks. It covers a leader election.
 const LISTING_WAIT_MAX: Duration = Duration::from_secs(5);
 const _: () = assert!(2 * (RAFT_ELECTION_MS_MAX as u128) < LISTING_WAIT_MAX.as_millis());
 /// Pause between two reads of the directory during that wait.
@@ -42,7 +42,7 @@ struct PinCharge {
     absent_blocks: usize,
 }
 
-/// Reads and changes the namespaces and pins of the cluster, for the clients of this node.
+/// Reads and changes the cluster's namespaces and pins on behalf of this node's clients.
 #[derive(Debug)]
 pub(crate) struct TenancyCalls {
     control: Arc<ControlState>,
@@ -63,7 +63,7 @@ impl TenancyCalls {
         }
     }
 
-    /// Returns the id of the namespace with this name, according to this node's copy of the control state.
+    /// Returns the id of the namespace with this name, according to the local control state.
     pub(crate) fn find_namespace(&self, name: &str) -> Option<NamespaceId> {
         let control = self.control.read();
         control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
@@ -211,9 +211,8 @@ impl TenancyCalls {
     /// Computes the bytes that a pin of `keys` counts against the namespace's quota, and how many of its blocks are not
     /// stored. Fails with `NothingHeld` if none of the blocks is stored, even after a wait for the directory.
     ///
-    /// Blocks of one pin have the same layout and therefore the same size, so a block that is not stored is charged like
-    /// the largest stored one. Each store enforces the quota on the real sizes too, and counts at least a sector for a
-    /// block.
+    /// Blocks in one pin have the same layout and therefore the same size, so a block that is not stored is charged like the
+    /// largest stored one. Each store enforces the quota on the real sizes too, and counts at least a sector for a block.
     async fn pin_charge(
         &self,
         namespace: NamespaceId,
@@ -222,7 +221,7 @@ impl TenancyCalls {
         deadline: Instant,
     ) -> Result<PinCharge, CommandError> {
         let ids: BTreeSet<BlockId> = keys.iter().map(|key| BlockId { namespace, key: *key }).collect();
-        // The other half of the time is left for the commit, or for the answer that nothing is stored.
+        // The other half of the time is left for the commit, or for the response that nothing is stored.
         let now = Instant::now();
         let wait_until = now + LISTING_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
 
@@ -276,11 +275,11 @@ pub(super) fn check_namespace(control: &Control, namespace: NamespaceId) -> Resu
     }
 }
 
-/// Converts the default retention of a namespace. Returns `None` if the priority is out of range.
+/// Converts a namespace's default retention. Returns `None` if the priority is out of range.
 fn retention_from_wire(priority: u32, duration_ms: u64) -> Option<Retention> {
     let priority = u8::try_from(priority).ok()?;
     let priority = Priority::new(priority).ok()?;
-    // A duration of zero stands for no end.
+    // A zero duration means no expiry.
     let duration_ms = if duration_ms == 0 { None } else { Some(duration_ms) };
     Some(Retention { priority, duration_ms })
 }

@@ -1,4 +1,4 @@
-//! The first node's part in the formation of a cluster: it becomes the only voter of every group.
+//! Cluster bootstrap on the first node, which becomes the only voter in every group.
 
 use std::time::{Duration, Instant};
 
@@ -15,9 +15,9 @@ use crate::state::command;
 /// Timeout of bootstrapping, which needs an election with one voter and one commit. It allows several attempts.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS).saturating_mul(4);
 
-/// Creates a new cluster on its first node: makes the node the only voter of the control group, commits the cluster's
-/// identity there, and then makes the node the only voter of each directory group. A repeated call completes the steps
-/// that a crash has interrupted.
+/// Creates a new cluster on its first node: makes the node the only voter in the control group, commits the cluster's
+/// identity there, and then makes the node the only voter in each directory group. A repeated call completes the steps that a
+/// crash has interrupted.
 pub(super) async fn bootstrap(
     node: &NodeParts,
     roles: &Roles,

@@ -1,12 +1,12 @@
-//! The check of a metadata folder's format, before a node opens the folder (INV-UPGRADE).
+//! Format check that runs before a node opens its metadata directory (INV-UPGRADE).
 
 use std::path::Path;
 
 use crate::error::StartError;
 use crate::raft::{Database, find_unsupported_snapshot};
 
-/// Checks that this build reads the Raft logs and the snapshots in a metadata folder. Changes no file and takes no lock.
-/// A folder that is missing or damaged passes.
+/// Checks that this build can read the Raft logs and snapshots in a metadata directory. Changes no file and takes no lock. A
+/// missing or damaged directory passes.
 ///
 /// # Errors
 /// [`StartError::NewerFormat`], [`StartError::NewerCommands`] or [`StartError::EarlierFormat`].

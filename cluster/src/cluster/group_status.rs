@@ -1,4 +1,4 @@
-//! The status of the groups, for operators.
+//! Raft group status for operators.
 
 use hearth_proto::{GroupId, v1};
 
@@ -31,8 +31,8 @@ pub(super) fn group_statuses(node: &NodeParts) -> Vec<v1::GroupStatus> {
     statuses
 }
 
-/// Returns the status of a group as far as the control state shows it, for a node that does not run the group itself. All
-/// groups have the same directory nodes, so the members of the control group stand for those of `group`.
+/// Returns a group's status as far as the control state shows it, for a node that does not run the group itself. All groups
+/// have the same directory nodes, so the control group's members stand in for those of `group`.
 fn relayed_status(node: &NodeParts, group: GroupId) -> v1::GroupStatus {
     let control = node.control.read();
     let mut status = v1::GroupStatus { group_id: group.0, ..Default::default() };

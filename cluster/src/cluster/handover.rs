@@ -1,6 +1,8 @@
-//! The last step of a member before an orderly shutdown: it waits until other nodes have taken its leaderships and votes.
+//! Handover, the last step before a graceful shutdown: the member waits until other nodes have replaced it as leader and
+//! voter.
 //!
-//! The leaders move them, once the node has announced its end. This module only decides how long the node waits.
+//! The leaders transfer these roles once the node has announced its shutdown. This module only decides how long the node
+//! waits.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +13,13 @@ use crate::node::NodeParts;
 use crate::raft::Group;
 use crate::state::{Control, is_serving};
 
-/// Longest wait for the commit of the announcement, in election timeouts. If all nodes stop at once, no majority may be
-/// left to commit it, and each node then stops after this time.
+/// Maximum wait for the announcement to commit, in election timeouts. If all nodes stop concurrently, no majority may be left
+/// to commit it, and each node then stops after this time.
 const ANNOUNCEMENT_ELECTIONS: u32 = 3;
 /// Interval at which the node checks whether a group still needs it.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Announces the end of this process, and waits until no group needs it or `deadline` has passed.
+/// Announces that this process is shutting down, and waits until no group needs it or `deadline` has passed.
 pub(super) async fn hand_over(node: &NodeParts, registration: &Registration, deadline: Instant) {
     planted_bug!(StopNotAnnounced => return);
     if is_cluster_stopping(node) {
@@ -72,7 +74,7 @@ fn awaits_successor(node: &NodeParts, group: &Group) -> bool {
         || (is_leader && keeps_majority && members.voters.iter().any(is_successor))
 }
 
-/// Whether most `voters` run and have not announced their end.
+/// Whether a majority of `voters` are running and have not announced a shutdown.
 fn has_majority(control: &Control, voters: &[NodeId]) -> bool {
     let staying = voters.iter().filter(|voter| control.node(**voter).is_some_and(is_staying));
     staying.count() > voters.len() / 2

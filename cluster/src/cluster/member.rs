@@ -1,4 +1,4 @@
-//! The parts of a running member, and the tasks that drive them.
+//! A running member's components, and the tasks that drive them.
 
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub(crate) struct RunningMember {
 }
 
 impl RunningMember {
-    /// Opens the metadata folder, and starts the Raft groups whose logs it contains. Spawns [`Self::stay_connected`],
+    /// Opens the metadata directory, and starts the Raft groups whose logs it contains. Spawns [`Self::stay_connected`],
     /// which runs until [`Self::shutdown`]. The node is not registered until [`Self::run`] is called.
     pub(super) async fn start(config: ClusterConfig, tuning: Tuning) -> Result<Arc<Self>, StartError> {
         let node = NodeParts::open(config, tuning).await?;
@@ -127,9 +127,9 @@ impl RunningMember {
             && self.node.leaders.has_leader(GroupId::CONTROL)
     }
 
-    /// Does the work of a member until `shutdown` is cancelled or an error ends the membership. If the Raft groups stop,
-    /// for example on a full disk, this tries to restart them and then resumes the work.
-    /// [`Cluster::run_member`](super::Cluster::run_member) describes the errors.
+    /// Runs the member until `shutdown` is cancelled or an error ends the membership. If the Raft groups stop, for example on
+    /// a full disk, this tries to restart them and then resumes the work. [`Cluster::run_member`](super::Cluster::run_member)
+    /// describes the errors.
     pub(super) async fn run(
         &self,
         source: &Arc<dyn BlockSource>,
@@ -139,8 +139,8 @@ impl RunningMember {
             let result = self.work_until_error(source, shutdown).await;
             self.registration.clear();
 
-            // A node with an outdated data folder joins again under its name. A process that runs on a copy of a running
-            // node's folder must not, because it would take over the votes of the original at the next outage.
+            // A node with an outdated data directory joins again under its name. A process that runs on a copy of a running
+            // node's data directory must not, because it would take over the original's votes at the next outage.
             if let Err(MemberError::OldFolder { .. }) = result
                 && let Some(copied) = self.introductions.find_original().await
             {
@@ -162,7 +162,7 @@ impl RunningMember {
         }
     }
 
-    /// Runs the tasks of a member until one of them fails, or `shutdown` is cancelled.
+    /// Runs the member's tasks until one fails or `shutdown` is cancelled.
     async fn work_until_error(
         &self,
         source: &Arc<dyn BlockSource>,
@@ -179,7 +179,7 @@ impl RunningMember {
         }
     }
 
-    /// Ends the background tasks and the streams of peers, and stops the groups.
+    /// Cancels the background tasks, closes peer streams, and stops the groups.
     pub(super) async fn shutdown(&self) {
         self.node.stopping.cancel();
         self.node.groups.stop().await;

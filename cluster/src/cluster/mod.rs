@@ -36,10 +36,10 @@ use crate::roles::Role;
 pub struct Cluster(pub(crate) Arc<RunningMember>);
 
 impl Cluster {
-    /// Opens the metadata folder and starts the Raft groups if the folder has their logs.
+    /// Opens the metadata directory and starts the Raft groups if it contains their logs.
     ///
-    /// A restarted node votes once a leader or the other voters have confirmed that its folder is current. Other nodes
-    /// can reach it once [`Self::services`] are mounted. It becomes a member once [`Self::run_member`] runs.
+    /// A restarted node votes once a leader or the other voters have confirmed that its data directory is current. Other
+    /// nodes can reach it once [`Self::services`] are mounted. It becomes a member once [`Self::run_member`] runs.
     ///
     /// # Errors
     /// [`StartError`]. None of them is transient.
@@ -53,8 +53,8 @@ impl Cluster {
         RunningMember::start(config, tuning).await.map(Self)
     }
 
-    /// Bootstraps the cluster: makes this node the only voter of every group, and commits the cluster's identity with
-    /// this node as node 1. Repeating the call with the same identity changes nothing.
+    /// Bootstraps the cluster: makes this node the only voter in every group, and commits the cluster's identity with this
+    /// node as node 1. Repeating the call with the same identity changes nothing.
     ///
     /// # Errors
     /// [`BootstrapError`]. After `Commit` the caller may repeat the call.
@@ -67,10 +67,10 @@ impl Cluster {
         service::routes(&self.0)
     }
 
-    /// Does the work of a member until `shutdown` is cancelled: registers (again after the node was declared down),
-    /// sends heartbeats, reports the blocks of `source`, and does the leader duties while this node leads a group. If
-    /// the groups stop because the disk is full or descriptors or memory are exhausted, they run again once that has
-    /// ended (INV-RECOVER).
+    /// Runs the member until `shutdown` is cancelled: registers (again after the node was declared down), sends heartbeats,
+    /// reports the blocks of `source`, and performs the leader duties while this node leads a group. If the groups stop
+    /// because the disk is full or descriptors or memory are exhausted, they restart once the resource is available again
+    /// (INV-RECOVER).
     ///
     /// # Errors
     /// [`MemberError`]. After `Stopped` the groups are shut down already, because their disk has failed: the node neither
@@ -100,23 +100,22 @@ impl Cluster {
         Ok(())
     }
 
-    /// Announces that this process is about to end, and waits until other nodes have taken its leaderships and votes, at
-    /// most until `deadline`. The call does not wait if no node could take them. [`Self::run_member`] must keep running
-    /// meanwhile.
+    /// Announces that this process is shutting down, and waits until other nodes have replaced it as leader and voter, or
+    /// until `deadline`. The call does not wait if no node could take over. [`Self::run_member`] must keep running meanwhile.
     pub async fn hand_over(&self, deadline: Instant) {
         handover::hand_over(&self.0.node, &self.0.registration, deadline).await;
     }
 
-    /// Stops the groups, and ends the streams that peers hold open to them. Acknowledged data is on disk. The database
-    /// is closed, and the folder can be opened again, once every handle is dropped and the runtime has ended.
+    /// Stops the groups, and closes the streams that peers hold open to them. Acknowledged data is on disk. The database is
+    /// closed, and the metadata directory can be reopened, once every handle is dropped and the runtime has shut down.
     pub async fn shutdown(&self) {
         self.0.shutdown().await;
     }
 
-    /// Raises the start counter in the data folder of a directory node, soon after a restart and then regularly. The node
-    /// registers each new count, by which the cluster recognises and refuses earlier copies of the folder. Never returns.
+    /// Raises the start counter in a directory node's data directory, soon after a restart and then regularly. The node
+    /// registers each new count, which lets the cluster detect and refuse older copies of that directory. Never returns.
     ///
-    /// `save` writes the count to the folder durably, and returns whether the write has succeeded.
+    /// `save` writes the count to the data directory durably, and returns whether the write has succeeded.
     pub async fn advance_start_count(&self, save: impl FnMut(u64) -> bool) -> std::convert::Infallible {
         self.0.registration.advance_start_count(save).await
     }
@@ -126,22 +125,23 @@ impl Cluster {
         self.0.node.config.cluster_id
     }
 
-    /// The id and the name of the cluster that this node belongs to.
+    /// The id and name of this node's cluster.
     pub fn label(&self) -> ClusterLabel {
         self.0.node.config.cluster_label()
     }
 
-    /// Returns the id that identifies the local node among the members of the cluster.
+    /// Returns the local node's id within the cluster.
     pub fn node_id(&self) -> NodeId {
         self.0.node.config.node_id
     }
 
-    /// When the cluster was formed, in milliseconds since 1970. It differs from that of an earlier cluster with this name.
+    /// When the cluster was formed, in milliseconds since 1970. The time distinguishes this cluster from an earlier one with
+    /// the same name.
     pub fn formed_at_ms(&self) -> u64 {
         self.0.node.config.epoch.formed_at_ms()
     }
 
-    /// The name of this node.
+    /// The local node's name.
     pub fn name(&self) -> &str {
         &self.0.node.config.name
     }
@@ -156,13 +156,13 @@ impl Cluster {
         matches!(self.0.roles.current(), Role::Directory(_))
     }
 
-    /// The leader of the control group, if this node knows one.
+    /// The control group leader, if this node knows one.
     pub fn control_leader(&self) -> Option<NodeId> {
         self.0.node.leaders.leader(GroupId::CONTROL)
     }
 
-    /// The connection to the leader of the control group, which all nodes call regularly. Services share it, because
-    /// the leader's connections limit the size of a cluster.
+    /// The connection to the control group leader, which all nodes call regularly. Services share the connection, because the
+    /// leader's connection count limits the cluster size.
     pub fn control_leader_channel(&self) -> Option<Channel> {
         let leader = self.control_leader()?;
         self.0.node.peers.channel(leader, "").ok()
@@ -179,12 +179,12 @@ impl Cluster {
         self.0.registration.set_rdma_addresses(addresses);
     }
 
-    /// The replicated time as far as this node knows it, in milliseconds since 1970.
+    /// The replicated time as known to this node, in milliseconds since 1970.
     pub fn time_ms(&self) -> u64 {
         self.0.node.control.time_ms()
     }
 
-    /// The last log entry that this node's copy of the control state reflects.
+    /// The index of the last log entry applied to the local control state.
     pub fn control_index(&self) -> u64 {
         self.0.node.control.read().applied_index()
     }

@@ -1,5 +1,5 @@
-//! Readiness of this node. If operators replace one node after the other, each as soon as all are ready, no group loses
-//! its majority.
+//! Node readiness. No group loses its majority if operators replace nodes one at a time, each time waiting until all nodes
+//! are ready.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,8 +71,8 @@ impl Readiness {
         reason
     }
 
-    /// Returns what keeps this node from becoming ready for the first time, as text for the operator: its registration
-    /// has not arrived in the control state, a group lacks voters, or the node should have the directory and has not
+    /// Returns what keeps this node from becoming ready for the first time, as text for the operator: its registration has
+    /// not arrived in the control state, a group is missing voters, or the node should have the directory and has not
     /// received it. Returns `None` if nothing is missing.
     fn incomplete_reason(&self) -> Option<String> {
         // The role is read before the control state is locked, because that lock must not be taken twice.
@@ -115,15 +115,15 @@ fn needs_directory(control: &ControlView<'_>, node: &v1::NodeRecord) -> bool {
     if control.has_member(NodeId(node.node_id)) {
         return true;
     }
-    // A retired member does not count. Its replacement would otherwise be ready as a storage node, while a directory
-    // group still lacks the lost voter.
+    // A retired member does not count. Its replacement would otherwise be ready as a storage node, while a directory group is
+    // still missing the lost voter.
     let directory_node_count = control.members().all().filter(|member| !control.is_retired(*member)).count();
     !node.storage_only && directory_node_count < control.wanted_directory_nodes() as usize
 }
 
-/// Returns why a group with these `members` does not have all its voters yet, as the end of a sentence that begins with
-/// the group's name. Returns `None` if the node with `own_record` need not wait for the group. `nodes` are all nodes of
-/// the cluster, and `expected_nodes` is the value of `--expect`.
+/// Returns why a group with these `members` does not have all its voters yet, as the end of a sentence that starts with the
+/// group's name. Returns `None` if the node with `own_record` need not wait for the group. `nodes` are all cluster nodes, and
+/// `expected_nodes` is the value of `--expect`.
 ///
 /// A node that has just joined waits until all voters are up. A node that has restarted waits only for voters that the
 /// leader is about to add: another voter may be down for long.

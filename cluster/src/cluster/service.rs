@@ -1,4 +1,4 @@
-//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, probes, and the calls of storage nodes.
+//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, probes, and storage node calls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ const GRPC_FRAME_BYTES_MAX: u32 = 1 << 20;
 /// gRPC calls that one connection may have open.
 const GRPC_STREAMS_MAX: u32 = 1_024;
 
-/// Passes each call of another node to the part of the member that answers it.
+/// Dispatches each call from another node to the component that handles it.
 #[derive(Clone, Debug)]
 struct ClusterService(Arc<RunningMember>);
 
@@ -90,7 +90,7 @@ impl ClusterService {
 }
 
 impl ClusterRpc for ClusterService {
-    /// Answers a new node that asks to join: returns the identity of this cluster, and the result of the admission.
+    /// Handles a new node's join request: returns the cluster identity and the admission result.
     async fn join_cluster(
         &self,
         request: Request<v1::JoinClusterRequest>,
@@ -151,7 +151,7 @@ impl ClusterRpc for ClusterService {
         node.relay().open_stream(request.get_ref()).map(Response::new)
     }
 
-    /// Answers a storage node's query from this node's copy of the directory.
+    /// Serves a storage node's query from the local directory copy.
     async fn query_directory(
         &self,
         request: Request<v1::QueryDirectoryRequest>,
@@ -196,8 +196,8 @@ impl ClusterRpc for ClusterService {
 }
 
 impl Discovery for ClusterService {
-    /// Answers the introduction of another node. If the caller has this node as a seed, this also records whether the
-    /// caller belongs to another cluster.
+    /// Responds to another node's introduction. If the caller has this node as a seed, this also records whether the caller
+    /// belongs to another cluster.
     async fn introduce_node(
         &self,
         request: Request<v1::IntroduceNodeRequest>,
@@ -223,12 +223,12 @@ impl Announce for ClusterService {
     }
 }
 
-/// Returns a gRPC server for [`Cluster::services`](crate::Cluster::services) and the other services of the node. Its
-/// windows and frames are large enough for log entries, and its keep-alive closes connections that a partition has cut.
+/// Returns a gRPC server for [`Cluster::services`](crate::Cluster::services) and the node's other services. Its windows and
+/// frames are large enough for log entries, and its keep-alive closes connections that a partition has cut.
 pub fn grpc_server() -> tonic::transport::Server {
     tonic::transport::Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-        // A server waits a whole interval for the answer, which is longer than its callers wait.
+        // A server waits a whole interval for the response, which is longer than its callers wait.
         .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL))
         .max_concurrent_streams(Some(GRPC_STREAMS_MAX))
         .initial_connection_window_size(Some(GRPC_CONNECTION_WINDOW_BYTES))

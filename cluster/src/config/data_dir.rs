@@ -1,7 +1,7 @@
-//! Identity of a data folder: the node and the cluster that it belongs to, and its format.
+//! Data directory identity: the node and cluster that the directory belongs to, and its format.
 //!
-//! This module owns the files `identity.json` and `lock`. Invariants: only one process uses a folder at a
-//! time, and neither another node nor a program with another format opens it.
+//! This module owns the files `identity.json` and `lock`. Invariants: only one process uses a data directory at a time, and
+//! neither another node nor a binary with another format opens it.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::Write;
@@ -12,7 +12,7 @@ use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, NodeId, hex};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-/// Format of the data folders that this program reads and writes.
+/// The data directory format that this binary reads and writes.
 pub const DATA_FORMAT: u32 = 1;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -22,12 +22,12 @@ const LOCK_FILE: &str = "lock";
 /// Content of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
-    /// Format of the data folder.
+    /// Data directory format.
     pub folder_format: u32,
-    /// The version of Hearth that has last opened the folder. A build that cannot read the folder names that version.
+    /// The Hearth version that last opened the data directory. A build that cannot read the directory reports this version.
     #[serde(default)]
     pub last_version: String,
-    /// Random id, created with the folder. It makes join requests idempotent.
+    /// Random id, created with the data directory. It makes join requests idempotent.
     pub node_uuid: String,
     /// Name of the node.
     pub name: String,
@@ -39,17 +39,17 @@ pub struct NodeIdentity {
     /// Whether the metadata plane has ever run, so that the node may have voted. Such a node must not start
     /// with empty metadata, because it could vote a second time in the same term.
     pub has_voted: bool,
-    /// Grows with each start, and in large steps while the node is registered. The cluster compares it with the count at the last
-    /// registration, and so recognises a folder that was replaced by an older copy.
+    /// Grows with each start, and in large steps while the node is registered. The cluster compares it with the count at the
+    /// last registration, and so detects a data directory that was replaced by an older copy.
     pub start_count: u64,
-    /// Addresses of the members of the cluster that this node was in before it lost its metadata. It joins through them.
+    /// Member addresses of the cluster that this node was in before it lost its metadata. The node rejoins through them.
     pub last_members: Vec<String>,
     /// The id of that cluster. The addresses may have passed to another one (INV-MEMBER).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_cluster: Option<ClusterId>,
 }
 
-/// Membership of a node in its cluster.
+/// A node's cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// Id of the cluster that the node founded or joined.
@@ -62,7 +62,7 @@ pub struct Member {
     pub founder: bool,
 }
 
-/// A data folder, locked for this process until the value is dropped.
+/// A data directory, locked for this process until the value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
@@ -70,21 +70,21 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Reason why a data folder cannot be used.
+/// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum IdentityError {
-    /// The folder or a file in it cannot be created, read or written.
+    /// The directory or a file in it cannot be created, read or written.
     #[error("cannot use the data directory {}: {source}; check --data-dir and its permissions", path.display())]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         source: std::io::Error,
     },
-    /// The file system cannot lock the folder, so a second node might use it too.
+    /// The file system cannot lock the directory, so a second node might use it too.
     #[error("cannot lock the data directory {}: {source}; mount its file system with locks, on Lustre with the option flock", path.display())]
     Lock { path: PathBuf, source: std::io::Error },
-    /// Another process uses the folder.
+    /// Another process uses the directory.
     #[error("the data directory {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
     InUse { path: PathBuf },
     /// A newer program wrote the folder.
@@ -93,7 +93,7 @@ pub enum IdentityError {
     )]
     NewerFormat {
         path: PathBuf,
-        /// The format that the folder names.
+        /// The format recorded in the directory.
         found: u32,
     },
     /// A build from before the first release wrote the folder.
@@ -110,7 +110,7 @@ pub enum IdentityError {
         /// The parse error.
         problem: String,
     },
-    /// `identity.json` is missing although the folder has the metadata of a member.
+    /// `identity.json` is missing although the directory has a member's metadata.
     #[error(
         "{} is missing, but the data directory has the metadata of a cluster member; restore the file from a backup of this \
          build, or empty the data directory: with --join the node joins again as a new one", path.display()
@@ -122,7 +122,7 @@ pub enum IdentityError {
          again as a new one", path.display()
     )]
     MetadataMissing {
-        /// The missing folder.
+        /// The missing directory.
         path: PathBuf,
     },
     /// The folder belongs to another node.
@@ -133,7 +133,7 @@ pub enum IdentityError {
     )]
     OtherNode {
         path: PathBuf,
-        /// Name of the node that owns the folder.
+        /// Name of the node that owns the directory.
         found: String,
         /// Name in the configuration.
         wanted: String,
@@ -146,7 +146,7 @@ pub enum IdentityError {
     )]
     OtherCluster {
         path: PathBuf,
-        /// Cluster that the folder belongs to.
+        /// Cluster that the directory belongs to.
         found: ClusterId,
         /// Cluster in the configuration.
         wanted: ClusterId,
@@ -159,7 +159,7 @@ pub enum IdentityError {
     )]
     OtherClusterName {
         path: PathBuf,
-        /// Name of the cluster that the folder belongs to.
+        /// Name of the cluster that the directory belongs to.
         found: ClusterName,
         /// Name in the configuration.
         wanted: ClusterName,
@@ -167,7 +167,7 @@ pub enum IdentityError {
 }
 
 impl DataDir {
-    /// Locks the data folder and reads its identity. Creates both if they do not exist.
+    /// Locks the data directory and reads its identity. Creates both if they do not exist.
     ///
     /// `name` and `cluster` are the configured values, if any, and the identity must match them. A new identity without a
     /// configured name gets `default_name`.
@@ -210,7 +210,7 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Locks a data folder that a node has used.
+    /// Locks a data directory that a node has used.
     ///
     /// # Errors
     /// [`IdentityError`]. Nothing is created.
@@ -220,17 +220,17 @@ impl DataDir {
         Self::open(root, None, "", None)
     }
 
-    /// Checks that this program can read the format of a data folder. Changes nothing and takes no lock, so a node may
-    /// be using the folder. A folder that is empty or does not exist passes.
+    /// Checks that this binary can read a data directory's format. Changes nothing and takes no lock, so a node may be using
+    /// the directory. A directory that is empty or does not exist passes.
     ///
     /// # Errors
-    /// The errors of [`Self::open`] that depend only on the folder, not on names or other processes.
+    /// The errors of [`Self::open`] that depend only on the directory, not on names or other processes.
     pub fn check_format(root: &Path) -> Result<(), IdentityError> {
         read_identity(root)?;
         Ok(())
     }
 
-    /// Returns the version of Hearth that has last opened a data folder of any format; `None` if the folder does not
+    /// Returns the Hearth version that last opened a data directory, whatever its format; `None` if the directory does not
     /// record it.
     pub fn last_version(root: &Path) -> Option<String> {
         let identity: serde_json::Value =
@@ -238,18 +238,18 @@ impl DataDir {
         identity["last_version"].as_str().map(str::to_owned)
     }
 
-    /// The identity of the node.
+    /// The node's identity.
     pub fn identity(&self) -> &NodeIdentity {
         &self.identity
     }
 
-    /// Returns the path of an entry of the folder.
+    /// Returns the path of an entry in the data directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
-    /// Records durably which cluster the node has founded or joined, and forgets the addresses of its previous cluster.
-    /// Panics if the identity has a membership already.
+    /// Durably records which cluster the node has founded or joined, and forgets its previous cluster's addresses. Panics if
+    /// the identity has a membership already.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written. The file then keeps its previous content.
@@ -261,8 +261,8 @@ impl DataDir {
         self.save()
     }
 
-    /// Adds one to the start counter, saves it, and returns the new count. The cluster recognises an older copy of the
-    /// folder by its lower count.
+    /// Increments the start counter, saves it, and returns the new count. The cluster detects an older copy of the data
+    /// directory by its lower count.
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written.
@@ -280,11 +280,11 @@ impl DataDir {
         self.save()
     }
 
-    /// Renames the metadata folder to `meta.old`, and gives the node a new identity with the same name. At its next start
+    /// Renames the metadata directory to `meta.old`, and gives the node a new identity with the same name. At its next start
     /// the node joins its cluster as a new node, through the addresses in `members` or its seeds, and keeps its blocks.
     ///
     /// # Errors
-    /// [`IdentityError::Io`] if the folder cannot be written. The call may be repeated.
+    /// [`IdentityError::Io`] if the data directory cannot be written. The call may be repeated.
     pub fn leave_cluster(&mut self, members: Vec<String>) -> Result<(), IdentityError> {
         let metadata = self.root.join("meta");
         let old_metadata = self.root.join("meta.old");
@@ -355,7 +355,7 @@ impl DataDir {
         file.write_all(&serde_json::to_vec_pretty(&self.identity)?)?;
         file.sync_all()?;
 
-        // The rename is durable only once the folder is synced.
+        // The rename is durable only once the directory is synced.
         std::fs::rename(&temporary_path, path)?;
         File::open(&self.root)?.sync_all()
     }
@@ -386,8 +386,8 @@ impl NodeIdentity {
             .expect("the UUID was checked when the identity was read or created")
     }
 
-    /// Checks that the folder belongs to the configured node `name` and `cluster`, so that a node does not start with the
-    /// folder of another one. A value that is `None` is not checked. `root` is used only in the error.
+    /// Checks that the data directory belongs to the configured node `name` and `cluster`, so that a node does not start with
+    /// another node's directory. A value that is `None` is not checked. `root` is used only in the error.
     fn check_owner(
         &self,
         root: &Path,
@@ -417,7 +417,7 @@ impl NodeIdentity {
     }
 }
 
-/// Creates the data folder if it is missing, and locks it until the returned file is closed.
+/// Creates the data directory if it is missing, and locks it until the returned file is closed.
 fn create_and_lock(root: &Path) -> Result<File, IdentityError> {
     // KV blocks contain the users' prompts, so other users of the machine must not read them.
     let created = DirBuilder::new().recursive(true).mode(0o700).create(root);
@@ -432,7 +432,7 @@ fn create_and_lock(root: &Path) -> Result<File, IdentityError> {
     }
 }
 
-/// Renames a folder to `destination`, and deletes what was there before. Does nothing if the folder is missing.
+/// Renames a directory to `destination`, and deletes what was there before. Does nothing if the directory is missing.
 fn set_aside(folder: &Path, destination: &Path) -> std::io::Result<()> {
     if !folder.exists() {
         return Ok(());
@@ -443,7 +443,7 @@ fn set_aside(folder: &Path, destination: &Path) -> std::io::Result<()> {
     std::fs::rename(folder, destination)
 }
 
-/// Reads `identity.json`. Returns `None` if no node has used the folder.
+/// Reads `identity.json`. Returns `None` if no node has used the data directory.
 fn read_identity(root: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     let path = root.join(IDENTITY_FILE);
     match std::fs::read(&path) {

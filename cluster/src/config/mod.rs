@@ -1,4 +1,4 @@
-//! Configuration of a node, and limits that several modules use.
+//! Node configuration, and limits that several modules use.
 
 mod data_dir;
 
@@ -29,11 +29,11 @@ pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Interval of a node's heartbeat to the control leader. Several intervals fit into `NODE_DOWN_AFTER_MS`.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
-/// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
-/// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
+/// Shortest Raft election timeout. It starts when a silent leader's lease expires, which takes `RAFT_ELECTION_MS_MAX`. No
+/// election therefore completes before the sum of both.
 pub(crate) const RAFT_ELECTION_MS_MIN: u64 = RAFT_ELECTION_MS_MAX * 5 / 8;
-/// Log entries after which a group takes a snapshot, whatever their size. Only tests reach their limit: the bytes of the
-/// log decide earlier, in proportion to the size of a snapshot.
+/// Log entries after which a group takes a snapshot, whatever their size. Only tests reach their limit: the log size triggers
+/// a snapshot earlier, in proportion to the snapshot size.
 const SNAPSHOT_EVERY_ENTRIES: u64 = 1 << 32;
 /// Log entries before a snapshot that a group keeps, so that followers with a small lag do not need the snapshot.
 const SNAPSHOT_KEEP_ENTRIES: u64 = 200;
@@ -47,12 +47,12 @@ pub(crate) const QUERY_LEADER_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 2;
 /// Longest time that a lookup with [`Freshness::Any`](crate::Freshness::Any) waits for a directory node. A slow directory
 /// must be a miss for the engine, and no long delay (INV-HARMLESS).
 pub(crate) const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a storage node waits for the answer to a request for hints. Requests are sent one at a time, so one
-/// without an answer delays all later hints by this time.
+/// How long a storage node waits for the response to a hint request. Requests are sent one at a time, so a missing response
+/// delays all later hints by this time.
 pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of voters that a group grows to.
 pub(crate) const VOTERS_TARGET: usize = 3;
-/// Calls that may wait on one node for claims of one directory group to end.
+/// Maximum number of calls on one node that may wait for claims in one directory group.
 pub(crate) const CLAIM_WAITERS_MAX: usize = 16_384;
 
 const _: () = {
@@ -71,7 +71,7 @@ const _: () = {
     assert!(SNAPSHOT_KEEP_ENTRIES < SNAPSHOT_EVERY_ENTRIES, "a snapshot must shorten the log");
 };
 
-/// Addresses of a node's services, each as `host:port`.
+/// A node's service addresses, each as `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeAddresses {
     /// The gRPC services.
@@ -82,10 +82,10 @@ pub struct NodeAddresses {
     pub rdma: Option<String>,
 }
 
-/// Identity, addresses and capacity of a node.
+/// A node's identity, addresses and capacity.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Folder of the metadata. No other node may use it.
+    /// Metadata directory. No other node may use it.
     pub dir: PathBuf,
     /// The node's id: 1 for the node that bootstraps the cluster, otherwise the id that joining returned.
     pub node_id: NodeId,
@@ -116,10 +116,10 @@ pub struct ClusterConfig {
     pub replace_down_after_ms: u64,
     /// How long a node may be down before the cluster removes it.
     pub remove_down_after_ms: u64,
-    /// Random bytes that distinguish this process from another one with the same folder.
+    /// Random bytes that distinguish this process from another one with the same data directory.
     pub boot_id: [u8; 16],
-    /// How often a process has started with this folder. With it the cluster recognises a folder that was replaced by an
-    /// older copy. Zero disables that.
+    /// Number of process starts with this data directory. The cluster uses it to detect a directory that was replaced by an
+    /// older copy. Zero disables the check.
     pub start_count: u64,
     /// Addresses at which other nodes reach this node.
     pub addresses: NodeAddresses,
@@ -131,7 +131,7 @@ pub struct ClusterConfig {
     pub nvme_capacity_bytes: u64,
     /// Whether the disk tier is remote storage, which takes only the blocks that other nodes would evict.
     pub is_cold: bool,
-    /// Number of processors of the host, which decides how many lookups its engines may have in flight.
+    /// The host's processor count, which determines how many lookups its engines may have in flight.
     pub cpu_count: usize,
 }
 
@@ -140,8 +140,8 @@ impl ClusterConfig {
         ClusterLabel { id: self.cluster_id, name: self.cluster_name.clone() }
     }
 
-    /// Scales the default of a timeout or interval by the ratio of the configured election timeout to its default, so
-    /// that one setting slows down all failure detection alike.
+    /// Scales a default timeout or interval by the ratio of the configured election timeout to its default, so that one
+    /// setting slows down all failure detection alike.
     fn scale_ms(&self, default_ms: u64) -> u64 {
         default_ms * self.election_timeout_ms / RAFT_ELECTION_MS_MAX
     }
@@ -150,8 +150,8 @@ impl ClusterConfig {
 /// Limits that tests and simulations change.
 #[derive(Clone, Debug)]
 pub(crate) struct Tuning {
-    /// How long a voter waits, after the lease of a silent leader has ended, before it starts an election. The upper
-    /// limit is also the length of that lease: a leader without answers from a quorum accepts no commands after it.
+    /// How long a voter waits after a silent leader's lease expires before it starts an election. The upper limit is also the
+    /// lease duration: a leader without responses from a quorum accepts no commands after it.
     pub(crate) election_ms: Range<u64>,
     pub(crate) raft_heartbeat_ms: u64,
     pub(crate) snapshot_every_entries: u64,
@@ -195,8 +195,8 @@ impl Tuning {
         Duration::from_millis(self.election_ms.end / 2)
     }
 
-    /// Silence after which a storage node follows another directory node. It is shorter than an election, so the storage
-    /// node learns of a new leader at once even if it has followed the old one.
+    /// Silence after which a storage node follows another directory node. It is shorter than an election, so the storage node
+    /// learns about a new leader immediately even if it was following the old one.
     pub(crate) fn relay_timeout(&self) -> Duration {
         self.relay_interval() * 5 / 2
     }

@@ -1,5 +1,5 @@
-//! Parts of the environment that a simulation replaces: threads for blocking work, and the clock. The hooks of the
-//! simulation and the planted bugs are here as well.
+//! Parts of the environment that a simulation replaces: threads for blocking work, and the clock. The simulation hooks and
+//! the planted bugs are here as well.
 
 pub mod planted_bugs;
 #[cfg(feature = "sim")]

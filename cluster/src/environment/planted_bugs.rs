@@ -1,4 +1,4 @@
-//! Planted bugs of the cluster, for `chaos/tests/planted_bugs.rs`.
+//! This crate's planted bugs, for `chaos/tests/planted_bugs.rs`.
 
 hearth_proto::planted_bugs! {
     /// A vote is acknowledged before it is on disk.
@@ -9,7 +9,7 @@ hearth_proto::planted_bugs! {
     CommitWithoutQuorum,
     /// The log is not truncated before other entries replace its end.
     TruncateIgnored,
-    /// A snapshot lacks its last record.
+    /// A snapshot omits its last record.
     SnapshotDropsRecord,
     /// A report that was applied before is applied again.
     DuplicateReportApplied,
@@ -27,13 +27,13 @@ hearth_proto::planted_bugs! {
     ExpiredClaimRenewed,
     /// A claim ends later than it expires.
     ExpiredClaimKept,
-    /// A snapshot lacks the last claim token, which is then issued again.
+    /// A snapshot omits the last claim token, which is then issued again.
     TokenReissued,
     /// A leader confirms reads without asking a quorum, as if it had a lease that a pause does not end.
     LeaseReadAfterPause,
-    /// A read is answered before this node has applied the log index that the leader confirmed.
+    /// A read is served before this node has applied the log index that the leader confirmed.
     ReadNotAwaited,
-    /// A snapshot of the control group lacks the pins.
+    /// A control group snapshot omits the pins.
     SnapshotDropsPins,
     /// A pin is checked against the quota without the other pins of its namespace.
     OtherPinsIgnored,
@@ -43,17 +43,17 @@ hearth_proto::planted_bugs! {
     LocalClockUsed,
     /// The replicated time is that of the current leader's clock, even if it was later before.
     TimeGoesBack,
-    /// A node whose folder was replaced by an older copy continues with it.
+    /// A node whose data directory was replaced by an older copy continues with it.
     OldFolderAccepted,
     /// A node that repeats its request to join gets another identity.
     AdmittedTwice,
-    /// A node without its folder gets the identity of the lost node with its name.
+    /// A node without its data directory gets the identity of the lost node with its name.
     IdentityReused,
     /// A lost node keeps its votes when a node with its name joins.
     NamesakeKept,
     /// An absent node is removed when a node with its name joins.
     NamesakeRemoved,
-    /// A new node is ready although a group lacks voters.
+    /// A new node is ready although a group is missing voters.
     MissingVotersIgnored,
     /// A removed node keeps its vote.
     RemovedVoterKept,
@@ -77,11 +77,11 @@ hearth_proto::planted_bugs! {
     AbsentVoterKept,
     /// A group whose learners are all absent adds no further one for a minute.
     SpareLearnerMissing,
-    /// A node that stops in order does not announce that.
+    /// A node does not announce its graceful shutdown.
     StopNotAnnounced,
     /// A host that the cluster has removed by itself cannot join again.
     ExpiredHostRefused,
-    /// A new node joins any cluster that answers at one of its seeds.
+    /// A new node joins any cluster that responds at one of its seeds.
     StrangerJoined,
     /// Voters that stop together do not wait for a new learner.
     NewLearnerNotAwaited,

@@ -1,6 +1,6 @@
-//! Simulated disk for the logs and votes of one node.
+//! Simulated disk for one node's logs and votes.
 //!
-//! After a crash it has every synced batch and some of the unsynced ones, always the oldest, like a write-ahead log.
+//! Like a write-ahead log, it keeps every synced batch after a crash, and a prefix of the unsynced ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -65,13 +65,13 @@ impl SimDisk {
         Self(Arc::new(Mutex::new(SimDiskState::with_content(synced))))
     }
 
-    /// Replaces the content by what is synced on another disk. No node may be using the replaced disk.
+    /// Replaces the content with another disk's synced content. No node may be using the replaced disk.
     pub fn replace(&self, source: &Self) {
         let synced = source.lock().synced.clone();
         *self.lock() = SimDiskState::with_content(synced);
     }
 
-    /// Writes a batch without syncing it. Readers see it at once.
+    /// Writes a batch without syncing it. Readers see it immediately.
     pub(crate) fn write(&self, batch: Vec<LogChange>) {
         let mut disk = self.lock();
         for change in &batch {
@@ -86,7 +86,7 @@ impl SimDisk {
         disk.synced_count + disk.unsynced.len() as u64
     }
 
-    /// Makes the first `written` batches durable. `written` is the result of [`Self::written`] when the sync began, so
+    /// Makes the first `written` batches durable. `written` is the result of [`Self::written`] when the sync started, so
     /// batches that were written during the sync stay unsynced.
     pub(crate) fn sync_to(&self, written: u64) {
         let mut disk = self.lock();

@@ -11,12 +11,12 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::SimDisk;
 
-/// The functions of a simulation.
+/// The functions that a simulation provides.
 #[derive(Clone, Copy, Debug)]
 pub struct Hooks {
     /// Connects to a peer. The channel may connect later.
     pub connect: fn(&Endpoint) -> Channel,
-    /// Returns the disk of a metadata folder.
+    /// Returns the disk for a metadata directory.
     pub disk: fn(&Path) -> Option<SimDisk>,
     /// Returns the duration of the next sync.
     pub sync_duration: fn() -> Duration,
@@ -24,7 +24,7 @@ pub struct Hooks {
     pub clock_ahead_ms: fn() -> u64,
     /// Receives each entry that the calling node applies.
     pub applied: fn(AppliedView),
-    /// Runs blocking work at once, and returns the simulated time until its result is available.
+    /// Runs blocking work immediately, and returns the simulated time until its result is available.
     pub run_blocking: fn(&mut dyn FnMut()) -> Duration,
 }
 
@@ -45,17 +45,17 @@ pub struct AppliedView {
 
 static HOOKS: OnceLock<Hooks> = OnceLock::new();
 
-/// Installs the functions of the simulation, once per process.
+/// Installs the simulation hooks, once per process.
 ///
 /// # Panics
-/// If functions were installed before.
+/// If hooks were installed before.
 pub fn install(hooks: Hooks) {
     let installed = HOOKS.set(hooks);
     assert!(installed.is_ok(), "one process simulates one history");
     hearth_tls::SIMULATED_CONNECT.get_or_init(|| hooks.connect);
 }
 
-/// The simulated disk of a metadata folder. `None` outside a simulation.
+/// The simulated disk for a metadata directory. `None` outside a simulation.
 pub(crate) fn disk_of(dir: &Path) -> Option<SimDisk> {
     HOOKS.get().and_then(|hooks| (hooks.disk)(dir))
 }
@@ -84,7 +84,7 @@ pub(crate) fn applied(
     }
 }
 
-/// Runs blocking work at once, and returns its result after the time that the simulation assigns to the work.
+/// Runs blocking work immediately, and returns its result after the time that the simulation assigns to the work.
 pub(crate) async fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let hooks = HOOKS.get().expect("only a simulation runs blocking work as a task");
 

@@ -1,4 +1,4 @@
-//! Failure detector of the control leader: the time of each node's last heartbeat, and how long nodes have been down.
+//! The control leader's failure detector: the time of each node's last heartbeat, and how long nodes have been down.
 
 use std::time::{Duration, Instant};
 
@@ -31,10 +31,10 @@ pub(crate) struct FailureDetector(Mutex<HeartbeatTable>);
 #[derive(Debug, Default)]
 struct HeartbeatTable {
     term: Option<u64>,
-    /// The start of the term, or the end of the last pause of this process. No node's timeout begins earlier.
+    /// When the term started, or when this process last resumed from a pause. No node's timeout starts earlier.
     timeouts_start: Option<Instant>,
     last_tick: Option<Instant>,
-    /// Moving average of the time by which the heartbeats of all nodes exceed their interval.
+    /// Moving average, over all nodes, of how late heartbeats arrive.
     mean_delay: Duration,
     nodes: FxHashMap<NodeId, LastHeartbeat>,
 }
@@ -53,7 +53,7 @@ impl FailureDetector {
         table.start_term(term, now);
         let previous = table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
 
-        // The time between two incarnations of a node is no delay of a heartbeat.
+        // The gap between a node's incarnations is not a heartbeat delay.
         if let Some(previous) = previous
             && previous.incarnation == incarnation
         {
@@ -85,9 +85,9 @@ impl FailureDetector {
         timeout.mul_f64(factor)
     }
 
-    /// Restarts the timeouts of all nodes if this leader cannot have received their heartbeats: in a new term, or after a
-    /// pause of this process. The leader duties call this at each tick. `term` is `None` if this node does not lead,
-    /// which clears the table.
+    /// Restarts all nodes' timeouts if this leader cannot have received their heartbeats: in a new term, or after a pause of
+    /// this process. The leader duties call this at each tick. `term` is `None` if this node does not lead, which clears the
+    /// table.
     pub(crate) fn tick(&self, term: Option<u64>, now: Instant) {
         let mut table = self.lock();
         let Some(term) = term else {
@@ -107,7 +107,7 @@ impl FailureDetector {
     }
 
     /// Returns how long an incarnation has been silent: since its last heartbeat, but at most since this leader's term
-    /// began or its process last resumed from a pause. A heartbeat of a later incarnation counts too, because it has
+    /// started or its process last resumed from a pause. A heartbeat from a later incarnation counts too, because it has
     /// replaced the record of the earlier ones.
     pub(crate) fn time_since_heartbeat(
         &self,

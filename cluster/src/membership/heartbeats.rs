@@ -1,4 +1,4 @@
-//! The control leader's end of the heartbeats.
+//! Heartbeat handling on the control leader.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,10 +11,10 @@ use super::other_clusters::RecentMember;
 use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, not_leader};
 use crate::state::Control;
 
-/// How far the incarnation of a node may be ahead of the state that this leader has applied.
+/// How far a node's incarnation may be ahead of the state that this leader has applied.
 const INCARNATION_LEAD_MAX: u64 = 1_000;
 
-/// Answers heartbeats, and passes on to all nodes what one of them has reported.
+/// Responds to heartbeats, and forwards one node's reports to all nodes.
 #[derive(Debug)]
 pub(crate) struct HeartbeatReceiver {
     control: Arc<ControlState>,
@@ -24,7 +24,7 @@ pub(crate) struct HeartbeatReceiver {
     failure_detector: Arc<FailureDetector>,
     /// The last reported member of another cluster that takes precedence.
     preceding_member: RecentMember,
-    /// The name of the last node that has reported a lack of file descriptors.
+    /// The name of the last node that reported running out of file descriptors.
     exhausted_node: RecentMember,
 }
 
@@ -44,9 +44,9 @@ impl HeartbeatReceiver {
     /// Records a heartbeat and returns the reply for its sender. If this node is not the control leader, the reply names
     /// the leader that it knows.
     ///
-    /// An acknowledgement repeats two recent reports of any node, so that all nodes learn of them: a member of another
-    /// cluster that takes precedence over this one, and a node without file descriptors. It also names the unusable
-    /// directory nodes.
+    /// An acknowledgement repeats two recent reports from any node, so that all nodes receive them: a member of another
+    /// cluster that takes precedence over this one, and a node without file descriptors. It also names the unusable directory
+    /// nodes.
     pub(crate) fn receive(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
         let Some(term) = self.groups.control().and_then(|group| group.leading_term()) else {
             let leader = self.leaders.leader_with_address(GroupId::CONTROL);

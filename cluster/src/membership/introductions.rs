@@ -1,6 +1,6 @@
 //! Introductions between members, through which they find each other after their addresses have changed.
 //!
-//! The answers also show whether this node may still act as a member: its data folder may be an older copy, or the
+//! The responses also show whether this node may still act as a member: its data directory may be an older copy, or the
 //! cluster may have been recovered without it.
 
 use std::collections::BTreeSet;
@@ -24,8 +24,8 @@ const INTRODUCTION_PAUSE: Duration = Duration::from_secs(1);
 const REPORTED_ROUNDS: u32 = 3;
 /// How long a restarted node waits for the other voters before it votes. Some of them may stay down for a long time.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause between two rounds of introductions while the node verifies its folder. It is short, because an election may
-/// need the vote of this node.
+/// Pause between two introduction rounds while the node verifies its data directory. It is short, because an election may
+/// need this node's vote.
 const VERIFICATION_PAUSE: Duration = Duration::from_millis(50);
 
 const _: () = {
@@ -43,7 +43,7 @@ const _: () = {
     );
 };
 
-/// Introduces this node to other members, and answers their introductions.
+/// Introduces this node to other members, and responds to their introductions.
 #[derive(Debug)]
 pub(crate) struct Introductions {
     config: Arc<ClusterConfig>,
@@ -53,13 +53,13 @@ pub(crate) struct Introductions {
     peers: Peers,
     /// The name that the seeds of this node would give a new cluster.
     seeds_name: ClusterName,
-    /// The start counter of the data folder, which also advances while the node runs.
+    /// The data directory's start counter, which also advances while the node runs.
     start_count: AtomicU64,
-    /// Whether another member of this cluster has answered the last round of introductions.
+    /// Whether another cluster member responded in the last introduction round.
     has_contact: AtomicBool,
-    /// Cancelled once another member has found that the data folder is an old copy.
+    /// Cancelled once another member has found that the data directory is an old copy.
     old_folder: CancellationToken,
-    /// Cancelled once a member has answered that the cluster was recovered and continues without this node.
+    /// Cancelled once a member has responded that the cluster was recovered and continues without this node.
     left_behind: CancellationToken,
 }
 
@@ -79,8 +79,8 @@ impl Introductions {
         }
     }
 
-    /// Verifies that the data folder is no old copy, which allows this node to vote. Afterwards, whenever a group has no
-    /// leader, introduces this node to its seeds and to the directory nodes, because their addresses or its own may have
+    /// Verifies that the data directory is not an old copy, which allows this node to vote. Afterwards, whenever a group has
+    /// no leader, introduces this node to its seeds and to the directory nodes, because their addresses or its own may have
     /// changed. Never returns.
     pub(crate) async fn find_members(&self) {
         self.verify_folder().await;
@@ -106,8 +106,8 @@ impl Introductions {
         }
     }
 
-    /// Waits until another member has answered that this node must stop, and returns the reason: the data folder is an
-    /// old copy, or the cluster was recovered without this node.
+    /// Waits until another member responds that this node must stop, and returns the reason: the data directory is an old
+    /// copy, or the cluster was recovered without this node.
     pub(crate) async fn exclusion(&self) -> MemberError {
         let node = self.config.node_id;
         tokio::select! {
@@ -118,7 +118,7 @@ impl Introductions {
     }
 
     /// Introduces this node to its seeds and to the directory nodes, and returns the members of this cluster that have
-    /// answered. Records the addresses in their answers. If the answers show that this node must stop,
+    /// responded. Records the addresses in their responses. If the responses show that this node must stop,
     /// [`Self::exclusion`] resolves.
     pub(crate) async fn introduce_to_all(&self) -> Vec<NodeId> {
         let mut addresses = self.config.seeds.clone();
@@ -161,8 +161,8 @@ impl Introductions {
         answering_members
     }
 
-    /// Checks regularly whether this process runs on a copy of the data folder of another running process, and returns
-    /// [`MemberError::CopiedFolder`] once that is so.
+    /// Checks regularly whether this process runs on a copy of another running process's data directory, and returns
+    /// [`MemberError::CopiedFolder`] if it does.
     pub(super) async fn watch_for_original(&self) -> MemberError {
         loop {
             tokio::time::sleep(INTRODUCTION_PAUSE).await;
@@ -173,7 +173,7 @@ impl Introductions {
     }
 
     /// Returns [`MemberError::CopiedFolder`] if another process with this node's identity runs at the registered address.
-    /// That process is the original, and this one runs on a copy of its data folder.
+    /// That process is the original, and this one runs on a copy of its data directory.
     pub(crate) async fn find_original(&self) -> Option<MemberError> {
         let own_boot_id = &self.config.boot_id[..];
         let record = self.control.read().node(self.config.node_id).cloned()?;
@@ -199,10 +199,10 @@ impl Introductions {
         None
     }
 
-    /// Answers the introduction of another node, which may belong to another cluster or to none. Records the address of a
-    /// calling member, unless the control state already lists that member as up.
+    /// Responds to an introduction from another node, which may belong to another cluster or to none. Records a calling
+    /// member's address, unless the control state already lists that member as up.
     ///
-    /// The answer also shows whether the caller must stop: its data folder is an old copy, or this cluster was recovered
+    /// The response also shows whether the caller must stop: its data directory is an old copy, or this cluster was recovered
     /// without it.
     pub(crate) async fn answer(&self, caller: &v1::Introduction) -> v1::IntroduceNodeResponse {
         let caller_id = NodeId(caller.node_id);
@@ -213,7 +213,7 @@ impl Introductions {
         let mut response =
             v1::IntroduceNodeResponse { node: Some(self.introduction()), ..Default::default() };
         let is_member = self.is_in_own_cluster(caller);
-        // Only members of this cluster receive the addresses of the other members.
+        // Only members of this cluster receive the other members' addresses.
         if is_member {
             let directory_nodes = self.leaders.other_directory_nodes();
             response.members = self.peers.addresses_to_pass_on(directory_nodes.into_iter());
@@ -260,28 +260,29 @@ impl Introductions {
         !self.has_contact.load(Ordering::Relaxed)
     }
 
-    /// The start counter of the data folder.
+    /// The data directory's start counter.
     pub(crate) fn start_count(&self) -> u64 {
         self.start_count.load(Ordering::Relaxed)
     }
 
     /// Sets the start counter that introductions and registrations report. The caller has already saved it in the data
-    /// folder.
+    /// directory.
     pub(super) fn set_start_count(&self, count: u64) {
         self.start_count.store(count, Ordering::Relaxed);
     }
 
-    /// Allows this node to vote once its data folder is known to contain all votes and entries that it has acknowledged.
-    /// If the folder was replaced by an older copy, the other members know of a later start, and the node never votes.
+    /// Allows this node to vote once its data directory is known to contain all votes and entries that it has acknowledged.
+    /// If the data directory was replaced by an older copy, the other members know of a later start, and the node never
+    /// votes.
     ///
-    /// The node waits for a leader, or for the answers of all other voters. Some voters may stay down for a long time,
-    /// so the node votes without their answers after [`VERIFICATION_TIMEOUT`].
+    /// The node waits for a leader, or for responses from all other voters. Some voters may stay down for a long time, so the
+    /// node votes without their responses after [`VERIFICATION_TIMEOUT`].
     async fn verify_folder(&self) {
         let is_restarted = self.config.start_count > 1;
         let deadline = Instant::now() + VERIFICATION_TIMEOUT;
         while is_restarted && self.leaders.leaderless_group().is_some() {
             let mut silent_voters = self.other_voters();
-            // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
+            // The seeds are asked even if the data directory lists no other voters, because an old copy may date from before
             // they joined.
             for node in self.introduce_to_all().await {
                 silent_voters.remove(&node);

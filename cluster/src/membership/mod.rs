@@ -1,10 +1,10 @@
-//! This node as a member of its cluster (INV-MEMBER).
+//! The local node's cluster membership (INV-MEMBER).
 //!
 //! - [`discovery`]: how a new node finds the others through seeds, and forms a cluster or joins one
-//! - [`Introductions`]: finds the other members after addresses have changed, and verifies the data folder
+//! - [`Introductions`]: finds the other members after addresses have changed, and verifies the data directory
 //! - [`OtherClusters`]: detects other clusters among the seeds
 //! - [`Registration`]: registers this process with the control leader, and sends its heartbeats
-//! - [`HeartbeatReceiver`]: the control leader's end of the heartbeats
+//! - [`HeartbeatReceiver`]: handles heartbeats on the control leader
 //! - [`Prober`]: tests the links to other nodes
 //! - [`SeedCheck`]: detects that no seed is a member any more
 //! - [`Survivor`]: continues a cluster that has lost its majority

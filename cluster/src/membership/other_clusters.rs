@@ -9,8 +9,8 @@
 //!   partition. The older cluster takes precedence, and the newer one does not serve while the contact lasts. No metadata
 //!   is discarded, because only an operator knows which cluster has the right one.
 //!
-//! A node without contact to other members of its cluster never takes precedence over a node with such contact.
-//! Otherwise one forgotten data folder could stop a whole cluster.
+//! A node without contact to other members of its cluster never takes precedence over a node with such contact. Otherwise one
+//! forgotten data directory could stop a whole cluster.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -27,13 +27,13 @@ use crate::node::{ControlState, NodeParts};
 /// Longest description of a member that is kept, because its text comes from other nodes (INV-BOUND).
 const DESCRIPTION_CHARS_MAX: usize = 2 * NODE_TEXT_BYTES_MAX;
 
-/// Members of other clusters that a node has met in the last seconds. Each text names the member, its address and its
-/// cluster.
+/// Members of other clusters that a node had contact with in the last few seconds. Each string names the member, its address
+/// and its cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ForeignMembers {
     /// A member of a cluster that was meant to be the same as this one.
     pub rival: Option<String>,
-    /// A member of an unrelated cluster at the address of a seed of this node.
+    /// A member of an unrelated cluster at one of this node's seed addresses.
     pub seed: Option<String>,
     /// A member of an unrelated cluster that has this node as a seed.
     pub caller: Option<String>,
@@ -45,7 +45,7 @@ pub(crate) struct OtherClusters {
     config: Arc<ClusterConfig>,
     control: Arc<ControlState>,
     introductions: Arc<Introductions>,
-    /// The last stranger that has answered at a seed's address.
+    /// The last stranger that responded at a seed's address.
     foreign_seed: RecentMember,
     /// The last stranger that has called this node as its seed.
     foreign_caller: RecentMember,
@@ -55,7 +55,7 @@ pub(crate) struct OtherClusters {
     preceding: RecentMember,
     /// The last rival that also takes precedence over nodes with contact to each other.
     preceding_all: RecentMember,
-    /// The rival in the leader's last answer to a heartbeat.
+    /// The rival in the leader's last heartbeat response.
     confirmed: RecentMember,
 }
 
@@ -111,21 +111,21 @@ impl OtherClusters {
         ))
     }
 
-    /// Returns the description of a recently met member of another cluster that takes precedence over this whole cluster,
-    /// and not only over this node. Heartbeats report it to the leader, whose answers then suspend all nodes.
+    /// Returns the description of a recently met member of another cluster that takes precedence over this whole cluster, and
+    /// not only over this node. Heartbeats report it to the leader, whose responses then suspend all nodes.
     pub(super) fn member_to_report(&self) -> Option<String> {
         self.preceding_all.current()
     }
 
-    /// Records the member of another cluster that takes precedence according to the leader's answer to a heartbeat. This
-    /// node is suspended while that record lasts. An empty text clears the record.
+    /// Records the member of another cluster that takes precedence according to the leader's heartbeat response. This node is
+    /// suspended while that record lasts. An empty text clears the record.
     pub(super) fn record_confirmed(&self, member: &str) {
         self.confirmed.set(member);
     }
 
-    /// Asks which nodes are at the addresses of a seed, and records those of other clusters. Nodes outside this cluster
-    /// then receive a second call, which states that they are seeds of this cluster, so that a node without a cluster
-    /// joins it. Nodes that this cluster has removed for good receive no second call.
+    /// Asks which nodes are at a seed's addresses, and records those in other clusters. Nodes outside this cluster then
+    /// receive a second call, which states that they are seeds of this cluster, so that a node without a cluster joins it.
+    /// Nodes that this cluster has removed permanently receive no second call.
     async fn call_seed(&self, seed: &String) {
         let tls = self.config.tls.as_ref();
         let mut request = v1::IntroduceNodeRequest {
@@ -148,9 +148,9 @@ impl OtherClusters {
         introduce_to(&expected_addresses, &request, tls).await;
     }
 
-    /// Records a contact with a node of another cluster. The node is a rival if its cluster was meant to be this one,
-    /// which the same name or id shows. Otherwise it is unrelated, and is recorded in `strangers`. Ignores members of
-    /// this cluster, and nodes without a cluster.
+    /// Records a contact with a node in another cluster. The node is a rival if its cluster was meant to be this one, which
+    /// the same name or id shows. Otherwise it is unrelated, and is recorded in `strangers`. Ignores members of this cluster,
+    /// and nodes without a cluster.
     fn record_contact(&self, other: &v1::Introduction, strangers: &RecentMember) {
         let Some(cluster) = ClusterLabel::from_wire(&other.cluster_id, &other.cluster_name) else { return };
         let Ok(epoch) = ClusterEpoch::try_from(&other.epoch[..]) else { return };
@@ -191,11 +191,11 @@ impl OtherClusters {
         self.rival.set(member);
         planted_bug!(OlderClusterIgnored => return);
 
-        // An epoch begins with the time at which its cluster has formed.
+        // An epoch starts with its cluster's formation time.
         let is_rival_older = rival_epoch.0 < self.config.epoch.0;
         let rival_has_contact = !rival.is_alone;
         let has_contact = !self.introductions.is_alone();
-        // Contact with other members counts before age, so that one forgotten data folder cannot stop a cluster.
+        // Contact with other members counts before age, so that one forgotten data directory cannot stop a cluster.
         let takes_precedence =
             if rival_has_contact == has_contact { is_rival_older } else { rival_has_contact };
         if !takes_precedence {

@@ -1,7 +1,7 @@
-//! Recovery of a cluster that has lost the majority of its voters for good: one remaining node continues it.
+//! Recovery after a cluster has permanently lost most of its voters: one surviving node continues the cluster.
 //!
-//! The node begins a new epoch, in which it is the only voter. All other nodes are removed. Those that still run, or
-//! return later, learn that from any member and join again as new nodes, with the blocks that they have.
+//! The survivor starts a new epoch, in which it is the only voter. All other nodes are removed. Those that are still running,
+//! or return later, learn this from any member and rejoin as new nodes, keeping their blocks.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::membership::discovery::{SeedReply, introduce_to};
 use crate::raft::{Identity, LogPosition, StoredGroups};
 use crate::state::{Control, command};
 
-/// A node that can continue its cluster without the others. It does not run, and its data folder is locked.
+/// A node that can continue its cluster without the others. The node is stopped, and its data directory is locked.
 #[derive(Debug)]
 pub struct Survivor {
     data_dir: DataDir,
@@ -38,17 +38,17 @@ pub struct FormerMember {
     pub name: String,
     /// The node's last known address, as `host:port`.
     pub address: String,
-    /// Whether the node answers. A running node joins the recovered cluster again by itself.
+    /// Whether the node responds. A running node rejoins the recovered cluster automatically.
     pub is_running: bool,
 }
 
 impl Survivor {
-    /// Reads the metadata of a node that does not run, and asks all other nodes for theirs. `seeds` are further addresses of
-    /// the form `host:port`, for nodes whose address has changed. Changes nothing.
+    /// Reads a stopped node's metadata, and asks all other nodes for theirs. `seeds` are further addresses of the form
+    /// `host:port`, for nodes whose address has changed. Changes nothing.
     ///
     /// # Errors
-    /// [`RecoverError`] if the cluster must not be recovered with this node: it has a quorum, it was already recovered,
-    /// or another node has later metadata.
+    /// [`RecoverError`] if the cluster must not be recovered with this node: it has a quorum, it was already recovered, or
+    /// another node has newer metadata.
     pub async fn open(data_dir: DataDir, seeds: &[String], tls: Option<&Tls>) -> Result<Self, RecoverError> {
         data_dir.check_metadata()?;
         let Some(member) = data_dir.identity().member else {
@@ -86,16 +86,16 @@ impl Survivor {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             epoch: self.epoch.0.to_vec().into(),
             node_id: self.member.node_id.0,
-            // The count that the next start would have. It exceeds the count of the last registration, unless the
-            // folder is an old copy.
+            // The count that the next start would have. It exceeds the last registered count, unless the data directory is an
+            // old copy.
             start_count: identity.start_count + 1,
             ..Default::default()
         }
     }
 
-    /// Asks the other members and the `seeds` for their state, and records in `others` which members run. Fails if this
-    /// node must not recover the cluster: the cluster still has a leader or a quorum, was recovered already, or has newer
-    /// metadata on another node. Also fails if a listening process does not answer, because it may be a voter.
+    /// Asks the other members and the `seeds` for their state, and records in `others` which members run. Fails if this node
+    /// must not recover the cluster: the cluster still has a leader or a quorum, was recovered already, or has newer metadata
+    /// on another node. Also fails if a listening process does not respond, because it may be a voter.
     async fn ask_others(
         &mut self,
         own_record: &v1::NodeRecord,
@@ -186,12 +186,12 @@ impl Survivor {
         self.member.cluster_id
     }
 
-    /// The node that remains.
+    /// The surviving node's id.
     pub fn node_id(&self) -> NodeId {
         self.member.node_id
     }
 
-    /// The name of the node that remains.
+    /// The surviving node's name.
     pub fn name(&self) -> &str {
         &self.data_dir.identity().name
     }
@@ -201,8 +201,7 @@ impl Survivor {
         &self.others
     }
 
-    /// The replicated time of the last change of the metadata that this node has, in milliseconds since 1970. Later
-    /// changes are lost.
+    /// The replicated time of the last metadata change on this node, in milliseconds since 1970. Later changes are lost.
     pub fn last_change_ms(&self) -> u64 {
         self.groups.with_control(Control::time_ms)
     }

@@ -1,4 +1,4 @@
-//! Registration of this node with the control leader, and its heartbeats.
+//! Node registration with the control leader, and heartbeats.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use crate::node::{ControlState, Leaders, Links, NodeParts, Proposer, leader_from
 use crate::raft::{MemberContact, Peers};
 use crate::state::command;
 
-/// Interval at which a directory node advances the start counter in its folder. The cluster recognises a copy of the
-/// folder as old only after the next advance, and each advance costs a log entry.
+/// Interval at which a directory node advances the start counter in its data directory. The cluster recognises a copy of the
+/// data directory as old only after the next advance, and each advance costs a log entry.
 const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
-/// A registered node adds this to its start counter, and a start adds one. An older copy of the folder therefore does
+/// A registered node adds this to its start counter, and a start adds one. An older copy of the data directory therefore does
 /// not catch up, even if it restarts every second for months (INV-MEMBER).
 const START_COUNT_STEP: u64 = 1 << 24;
 
@@ -48,12 +48,12 @@ pub(crate) struct Registration {
     registered: watch::Sender<Option<Incarnation>>,
     /// The comma-separated RDMA addresses that the node has now.
     rdma_addresses: Mutex<String>,
-    /// Whether this process has begun to end in order.
+    /// Whether this process has started a graceful shutdown.
     is_stopping: AtomicBool,
-    /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
-    /// report that.
+    /// This node's name while it is out of file descriptors. The node accepts no connections then, so only its heartbeats can
+    /// report the problem.
     own_exhaustion: RecentMember,
-    /// The node without file descriptors in the leader's last answer to a heartbeat.
+    /// The node without file descriptors in the leader's last heartbeat response.
     confirmed_exhaustion: RecentMember,
 }
 
@@ -98,8 +98,8 @@ impl Registration {
         self.registered.send_replace(None);
     }
 
-    /// Records in the control state that this process is about to end, and returns whether the cluster has confirmed that
-    /// by `deadline`. A process that is not registered announces nothing.
+    /// Records in the control state that this process is shutting down, and returns whether the cluster has confirmed that by
+    /// `deadline`. A process that is not registered announces nothing.
     pub(crate) async fn announce_stop(&self, deadline: Instant) -> bool {
         if self.incarnation().is_none() {
             return false;
@@ -120,7 +120,7 @@ impl Registration {
         self.own_exhaustion.set(&self.config.name);
     }
 
-    /// The name of a node that has recently called [`Self::report_exhaustion`].
+    /// The name of a node that recently called [`Self::report_exhaustion`].
     pub(crate) fn exhausted_node(&self) -> Option<String> {
         self.confirmed_exhaustion.current()
     }
@@ -159,8 +159,8 @@ impl Registration {
         }
     }
 
-    /// Sets [`Self::incarnation`]. Subscribers are notified only of a change, because a notification restarts the reports
-    /// of all blocks.
+    /// Sets [`Self::incarnation`]. Subscribers are notified only of a change, because a notification restarts all block
+    /// reports.
     fn publish_incarnation(&self, incarnation: Incarnation) {
         self.registered.send_if_modified(|registered| {
             let previous = registered.replace(incarnation);
@@ -168,9 +168,9 @@ impl Registration {
         });
     }
 
-    /// Raises the start counter of a registered directory node by [`START_COUNT_STEP`] at regular intervals, so that the
-    /// cluster recognises earlier copies of the data folder as old. `save` writes the count to the folder and returns
-    /// whether it has succeeded. The heartbeat loop notices the new count and registers it. Never returns.
+    /// Raises a registered directory node's start counter by [`START_COUNT_STEP`] at regular intervals, so that the cluster
+    /// detects earlier copies of the data directory as old. `save` writes the count to the data directory and returns whether
+    /// it has succeeded. The heartbeat loop notices the new count and registers it. Never returns.
     pub(crate) async fn advance_start_count(&self, mut save: impl FnMut(u64) -> bool) -> Infallible {
         let mut registered = self.registered.subscribe();
         let is_first_start = self.config.start_count <= 1;
@@ -178,12 +178,13 @@ impl Registration {
             tokio::time::sleep(START_COUNT_INTERVAL).await;
         }
         loop {
-            // The cluster refuses to register an older copy of the folder, so such a copy never raises its count here.
+            // The cluster refuses to register an older copy of the data directory, so such a copy never raises its count
+            // here.
             let is_registered = registered.wait_for(Option::is_some).await.is_ok();
             // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
             let has_votes = !self.control.is_storage_node() && !self.config.storage_only;
             if is_registered && has_votes {
-                // The count is saved before it is registered. After a crash, the folder would otherwise look like an
+                // The count is saved before it is registered. After a crash, the data directory would otherwise look like an
                 // old copy.
                 let count = self.introductions.start_count().saturating_add(START_COUNT_STEP);
                 let is_saved = save(count);
@@ -312,7 +313,7 @@ impl Registration {
         is_wrong && control.serving_incarnation(self.config.node_id) == Some(incarnation)
     }
 
-    /// Keeps a removed node running until the leader answers a heartbeat with `Removed`, which it does once the node
+    /// Keeps a removed node running until the leader responds to a heartbeat with `Removed`, which it does once the node
     /// votes in no group. The groups may need the node's vote to remove it.
     async fn await_release(&self) -> v1::NodeRemoved {
         self.clear();
@@ -329,7 +330,7 @@ impl Registration {
         }
     }
 
-    /// Returns the error with which this node ends after its removal. Only an operator's removal is final for the host.
+    /// Returns the error with which this node stops after its removal. Only an operator's removal is final for the host.
     fn removal_error(&self, removed: v1::NodeRemoved) -> MemberError {
         let node = self.config.node_id;
         planted_bug!(ExpiredHostRefused => return MemberError::Removed { node });
@@ -337,7 +338,7 @@ impl Registration {
     }
 
     /// Builds a heartbeat. It also carries what the leader passes on to all nodes: a member of another cluster that takes
-    /// precedence, and whether this node lacks file descriptors.
+    /// precedence, and whether this node is out of file descriptors.
     fn heartbeat_request(&self, incarnation: Incarnation) -> v1::SendHeartbeatRequest {
         v1::SendHeartbeatRequest {
             epoch: self.peers.epoch_bytes(),
@@ -349,8 +350,8 @@ impl Registration {
         }
     }
 
-    /// Sends one heartbeat to the control leader and returns the reply; `None` if no node answers. If the known leader no
-    /// longer leads, the heartbeat goes to the leader that it names. If no leader is known or it does not answer, the
+    /// Sends one heartbeat to the control leader and returns the reply; `None` if no node responds. If the known leader no
+    /// longer leads, the heartbeat goes to the leader that it names. If no leader is known or it does not respond, the
     /// heartbeat goes to another directory node.
     ///
     /// The caller keeps `member_position` between calls, so that the directory nodes are tried in turn.
@@ -384,7 +385,7 @@ impl Registration {
         Some(reply)
     }
 
-    /// Sends a heartbeat to one member, which may be this node. Returns `None` if the member does not answer.
+    /// Sends a heartbeat to one member, which may be this node. Returns `None` if the member does not respond.
     async fn send_to_member(
         &self,
         member: MemberContact,

@@ -22,7 +22,7 @@ const FAILED_CHECKS_MIN: u32 = 3;
 /// Addresses that one check calls.
 const CALLED_ADDRESSES_MAX: usize = 8;
 
-/// Watches whether the seeds of this node are members of its cluster.
+/// Monitors whether this node's seeds are members of its cluster.
 #[derive(Debug)]
 pub(crate) struct SeedCheck {
     config: Arc<ClusterConfig>,
@@ -57,10 +57,10 @@ impl SeedCheck {
         }
     }
 
-    /// The seeds of this node, if none of them is a running member.
+    /// This node's seeds, if none of them is a running member.
     pub(crate) fn lost_seeds(&self) -> &[String] {
         let are_lost = self.failed_checks.load(Ordering::Relaxed) >= FAILED_CHECKS_MIN;
-        // A seed that has returned ends the report before the next check.
+        // A seed that has returned clears the report before the next check.
         if are_lost && !self.lists_any(&self.config.seeds.iter().cloned().collect()) {
             return &self.config.seeds;
         }

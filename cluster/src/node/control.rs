@@ -1,7 +1,7 @@
-//! This node's copy of the control state: nodes, engines, namespaces and pins.
+//! The local copy of the control state: nodes, engines, namespaces and pins.
 //!
-//! On a directory node, Raft keeps the copy current. On a storage node, a directory node relays the entries. Readers need
-//! not know which of both applies.
+//! On a directory node, Raft keeps the copy current. On a storage node, a directory node relays the entries. Readers need not
+//! know which case applies.
 
 use std::io;
 use std::ops::Deref;
@@ -52,7 +52,7 @@ impl ControlState {
     /// state is still empty.
     pub(crate) fn is_storage_node(&self) -> bool {
         let control = self.read();
-        // An empty state lists no members, and says nothing about the role of this node.
+        // An empty state lists no members, so it does not indicate this node's role.
         control.applied_index() > 0 && !control.has_member(self.node)
     }
 
@@ -73,7 +73,7 @@ impl ControlState {
         Duration::from_secs(node_count) / per_second
     }
 
-    /// The replicated time as far as this node knows it, in milliseconds since 1970.
+    /// The replicated time as known to this node, in milliseconds since 1970.
     pub(crate) fn time_ms(&self) -> u64 {
         self.loaded.known_time_ms()
     }
@@ -88,7 +88,7 @@ impl ControlState {
         &self.events
     }
 
-    /// Returns a receiver that is notified of every change of the state.
+    /// Returns a receiver that is notified of every state change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.events.changed.subscribe()
     }
@@ -142,7 +142,7 @@ impl ControlState {
         &self.copies
     }
 
-    /// The control group as it was loaded from the folder, from which Raft is started.
+    /// The control group as it was loaded from the metadata directory, from which Raft is started.
     pub(super) fn loaded(&self) -> &OpenedGroup {
         &self.loaded
     }

@@ -1,8 +1,8 @@
 //! The Raft groups that run on this node, and the metadata folder that stores them.
 //!
-//! A storage node runs no group. The control group starts if the folder has its log, if this node forms the cluster, or
-//! when a leader sends the first message. The directory groups follow once the control state has their number. After the
-//! node has left all groups, it discards its copy of the directory and stops them.
+//! A storage node runs no group. The control group starts if the folder has its log, if this node forms the cluster, or when
+//! a leader sends the first message. The directory groups follow once the control state has their number. After the node
+//! leaves all groups, it discards its copy of the directory and stops them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,8 +24,8 @@ use crate::raft::{Database, Group, Identity, LogPosition, OpenedGroup, Peers, Ra
 /// Pause before the first attempt to restart the groups. Each further pause is twice as long as the previous one,
 /// because the cause, such as a full disk, may last long.
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
-/// Longest pause between two attempts to restart the groups. It limits how long the groups stay stopped after the cause
-/// has ended (INV-RECOVER).
+/// Longest pause between two attempts to restart the groups. It limits how long the groups stay stopped after the cause has
+/// cleared (INV-RECOVER).
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Shortest time for which the groups run. A leader's first message may arrive before the control state lists this node
 /// as a member.
@@ -52,7 +52,7 @@ pub(crate) struct LocalGroups {
     storage: tokio::sync::Mutex<Option<MetadataStorage>>,
     /// Notified when a Raft message arrives while no group runs.
     needed: Arc<Notify>,
-    /// False until the data folder is known to be no older copy (INV-MEMBER).
+    /// False until the data directory is known not to be an older copy (INV-MEMBER).
     may_vote: AtomicBool,
     /// The groups that this node has left, each with a committed entry at which it was no member.
     left_groups: Mutex<Vec<v1::GroupIndex>>,
@@ -74,16 +74,16 @@ pub(crate) struct GroupSet {
     pub(crate) groups: Vec<Arc<Group>>,
 }
 
-/// The metadata folder after it was opened, before any group runs.
+/// The metadata directory after it was opened, before any group runs.
 pub(super) struct OpenFolder {
     storage: MetadataStorage,
-    /// The control state of the folder.
+    /// The control state stored in the metadata directory.
     pub(super) control: Arc<ControlState>,
-    /// The epoch that began when this node recovered its cluster, if it has.
+    /// The epoch that started when this node recovered its cluster, if it has.
     pub(super) epoch: Option<ClusterEpoch>,
 }
 
-/// The database of the metadata folder, and the thread that syncs it.
+/// The metadata database, and the thread that syncs it.
 #[derive(Clone, Debug)]
 struct MetadataStorage {
     database: Arc<Database>,
@@ -95,7 +95,7 @@ struct MetadataStorage {
 pub(crate) enum SaveOutcome {
     Saved,
     Failed,
-    /// The folder is closed, or groups are starting or stopping.
+    /// The metadata directory is closed, or groups are starting or stopping.
     NotAttempted,
 }
 
@@ -109,7 +109,7 @@ impl LocalGroups {
         stopping: CancellationToken,
     ) -> Self {
         Self {
-            // A restarted node votes once the introductions have verified its folder.
+            // A restarted node votes once the introductions have verified its data directory.
             may_vote: AtomicBool::new(config.start_count <= 1),
             config,
             tuning,
@@ -184,7 +184,7 @@ impl LocalGroups {
         self.control()?.own_staleness()
     }
 
-    /// Term and index of the last entry of the control group that this node has; zeros if it has none.
+    /// Term and index of the last local control group entry; zeros if there is none.
     pub(crate) async fn last_control_entry(&self) -> LogPosition {
         match self.control() {
             Some(group) => group.last_entry().await,
@@ -217,7 +217,7 @@ impl LocalGroups {
         Some(format!("group {group} {reason}"))
     }
 
-    /// Lets the groups vote, also those that start later. The caller has verified the data folder.
+    /// Allows the groups to vote, including those that start later. The caller has verified the data directory.
     pub(crate) fn allow_votes(&self) {
         self.may_vote.store(true, Ordering::Relaxed);
         self.update_votes();
@@ -249,8 +249,8 @@ impl LocalGroups {
         }
     }
 
-    /// Saves the control state in the metadata folder, so that a storage node still knows its cluster after a restart.
-    /// A failed write is logged.
+    /// Saves the control state in the metadata directory, so that a storage node still knows its cluster after a restart. A
+    /// failed write is logged.
     pub(crate) async fn save_relayed_control(&self) -> SaveOutcome {
         let storage = match self.storage.try_lock() {
             Ok(storage) => storage.clone(),
@@ -274,7 +274,7 @@ impl LocalGroups {
         }
     }
 
-    /// Whether the folder has the control group of an earlier process.
+    /// Whether the metadata directory has control group data from an earlier process.
     pub(crate) fn has_control_log(&self) -> bool {
         self.control.loaded().was_stored()
     }
@@ -285,7 +285,7 @@ impl LocalGroups {
         self.needed.notified().await;
     }
 
-    /// Starts the control group unless it runs. Does nothing while the folder is closed.
+    /// Starts the control group unless it is running. Does nothing while the metadata directory is closed.
     ///
     /// # Errors
     /// [`StartError`] if the log cannot be read. The call may be repeated.
@@ -342,8 +342,8 @@ impl LocalGroups {
         self.has_failed_update.store(result.is_err(), Ordering::Relaxed);
     }
 
-    /// Returns the duration of the longest recent sync of the log, if syncs keep taking longer than an election timeout.
-    /// The result lasts for some seconds, so that roles do not follow each stall of a disk.
+    /// Returns the longest recent log sync time, if syncs keep taking longer than an election timeout. The result lasts for
+    /// some seconds, so that roles do not move with each disk stall.
     pub(crate) fn slow_sync_duration(&self) -> Option<Duration> {
         let limit = Duration::from_millis(self.tuning.election_ms.end);
         let mut latest = self.slow_sync.lock();
@@ -356,20 +356,19 @@ impl LocalGroups {
         (seen_at.elapsed() < limit * SLOW_SYNC_HOLD_FACTOR).then_some(duration)
     }
 
-    /// Stops the groups and closes the folder.
+    /// Stops the groups and closes the metadata directory.
     pub(crate) async fn stop(&self) {
         // Without the storage no further groups start.
         drop(self.storage.lock().await.take());
         join_all(self.all().iter().map(|group| group.shutdown())).await;
     }
 
-    /// Recovers from the failure of a group: stops all groups, and tries to restart them, with growing pauses, until
-    /// their files can be opened and written again. The groups share a disk, so none of them leads on this node until all
-    /// run again.
+    /// Recovers from a group failure: stops all groups, and tries to restart them, with growing pauses, until their files can
+    /// be opened and written again. The groups share a disk, so none of them leads on this node until all run again.
     ///
     /// # Errors
     /// Returns `stopped`, the error with which the group has failed, if the cause is permanent or the node is being shut
-    /// down. Returns [`MemberError::Damaged`] if the folder is damaged.
+    /// down. Returns [`MemberError::Damaged`] if the metadata directory is damaged.
     pub(crate) async fn restart(&self, stopped: MemberError) -> Result<(), MemberError> {
         // The reasons are read first, because every group reports a shutdown after `stop`.
         let is_permanent =
@@ -409,7 +408,7 @@ impl LocalGroups {
         Err(stopped)
     }
 
-    /// Opens the folder again, and restarts every group on it.
+    /// Reopens the metadata directory, and restarts every group in it.
     async fn try_restart(&self) -> Result<(), StartError> {
         let storage = MetadataStorage::open(&self.config).await?;
         for group in self.all() {
@@ -427,7 +426,7 @@ impl LocalGroups {
         storage: &MetadataStorage,
         partitioning: DirectoryGroups,
     ) -> Result<(), StartError> {
-        // Each group has a task of its own, because restoring a large directory takes minutes of processor time.
+        // Each group has its own task, because restoring a large directory takes minutes of processor time.
         let mut tasks = Vec::new();
         for id in partitioning.ids() {
             let start =
@@ -504,8 +503,8 @@ impl LocalGroups {
         tracing::info!("this storage node has stopped its Raft groups");
     }
 
-    /// Lets every group vote once the data folder is verified. The call is repeated with each update, because a group whose
-    /// copy was discarded refuses to vote until it has applied those entries again.
+    /// Lets every group vote once the data directory is verified. The call is repeated with each update, because a group
+    /// whose copy was discarded refuses to vote until it has applied those entries again.
     fn update_votes(&self) {
         if !self.may_vote.load(Ordering::Relaxed) {
             return;
@@ -537,7 +536,7 @@ impl GroupSet {
 }
 
 impl OpenFolder {
-    /// Opens the metadata folder, and loads the control state.
+    /// Opens the metadata directory, and loads the control state.
     ///
     /// # Errors
     /// [`StartError`]. None of them is transient.
@@ -581,7 +580,7 @@ impl MetadataStorage {
     }
 }
 
-/// Loads a group from the folder, and starts it.
+/// Loads a group from the metadata directory, and starts it.
 async fn start_group(
     id: GroupId,
     storage: MetadataStorage,

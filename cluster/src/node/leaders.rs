@@ -1,6 +1,6 @@
-//! What this node knows about the leaders of the groups, and about the directory nodes that it can ask for them.
+//! This node's view of the group leaders, and the directory nodes that it can ask for them.
 //!
-//! A member of a group knows the leader from its Raft messages. For every other group, a directory node relays the leader.
+//! A group member knows the leader from its Raft messages. For every other group, a directory node relays the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) struct Leaders {
     control: Arc<ControlState>,
     groups: Arc<LocalGroups>,
     peers: Peers,
-    /// The leaders of the groups in which this node is no member. Receivers are notified only of another leader.
+    /// Leaders of the groups that this node is not a member of. Receivers are notified only when a leader changes.
     relayed: watch::Sender<BTreeMap<GroupId, RelayedLeader>>,
     /// The directory nodes that other nodes have named in the last round of introductions.
     named_members: Mutex<BTreeSet<NodeId>>,
@@ -81,7 +81,7 @@ impl Leaders {
         self.control.group_ids().into_iter().find(|group| !self.has_leader(*group))
     }
 
-    /// Resolves once the leader of a group is no longer `known`.
+    /// Resolves once a group's leader is no longer `known`.
     pub(crate) async fn leader_changed(&self, group: GroupId, known: Option<NodeId>) {
         let mut relayed = self.relayed.subscribe();
         let mut running = self.groups.subscribe();
@@ -113,9 +113,8 @@ impl Leaders {
         }
     }
 
-    /// Waits before a failed call to the leader of a group is repeated. The wait grows with the cluster, so that the
-    /// retries of all nodes do not overload the leader. After a minimum pause, it ends as soon as the known leader is no
-    /// longer `tried`.
+    /// Waits before a failed call to a group leader is retried. The wait grows with the cluster, so that retries from all
+    /// nodes do not overload the leader. After a minimum pause, it ends as soon as the known leader is no longer `tried`.
     pub(crate) async fn back_off(&self, group: GroupId, tried: Option<NodeId>) {
         let pause_min = Duration::from_millis(PROPOSE_RETRY_MS);
         tokio::time::sleep(pause_min).await;

@@ -1,12 +1,12 @@
-//! The parts of a member that both roles use. Each part owns its state, and uses only the parts above it in this list.
+//! Member components that both roles use. Each component owns its state, and uses only those above it in this list.
 //!
 //! - [`ControlState`]: this node's newest copy of the control state
 //! - [`LocalGroups`]: the Raft groups that run on this node; a storage node has none
 //! - [`Links`]: which nodes reach each other, and which ones must hold no role
 //! - [`Leaders`]: which node leads each group, and which directory nodes exist
-//! - [`Reads`]: waits until a copy is as new as a read requires
-//! - [`Proposer`]: commits commands through the leader of a group
-//! - [`replicas`]: the results of lookups, and the assignment of replicas to nodes
+//! - [`Reads`]: waits until a copy is fresh enough for a read
+//! - [`Proposer`]: commits commands through a group's leader
+//! - [`replicas`]: lookup results and replica assignment
 
 mod control;
 mod groups;
@@ -40,7 +40,7 @@ use crate::config::{ClusterConfig, Tuning};
 use crate::error::StartError;
 use crate::raft::Peers;
 
-/// The parts of this module, connected with each other. Constructors of other modules copy the handles that they need.
+/// This module's components, wired together. Constructors in other modules clone the handles that they need.
 #[derive(Debug)]
 pub(crate) struct NodeParts {
     pub(crate) config: Arc<ClusterConfig>,
@@ -58,13 +58,13 @@ pub(crate) struct NodeParts {
 }
 
 impl NodeParts {
-    /// Opens the metadata folder. No group runs yet.
+    /// Opens the metadata directory. No group runs yet.
     ///
     /// # Errors
     /// [`StartError`]. None of them is transient.
     pub(crate) async fn open(mut config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
         let folder = OpenFolder::open(&config).await?;
-        // A recovery on this node has begun an epoch that replaces the one from joining.
+        // A recovery on this node has started an epoch that replaces the one from joining.
         if let Some(epoch) = folder.epoch {
             config.epoch = epoch;
         }

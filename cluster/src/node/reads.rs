@@ -1,7 +1,7 @@
 //! Reads with a required freshness and a deadline.
 //!
-//! `any` needs no other node and always succeeds. A read that cannot become new enough in time returns an error with
-//! the reason, never an older answer (INV-LINEAR, INV-DEADLINE).
+//! `any` needs no other node and always succeeds. A read that cannot become fresh enough in time returns an error with the
+//! reason, never a stale result (INV-LINEAR, INV-DEADLINE).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::raft::{ApplyWaitResult, MemberContact, Peers, ReadIndexResult};
 /// know the leader.
 const LEADER_QUERY_TIMEOUT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// How new the result of a read must be.
+/// How fresh a read result must be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Freshness {
     /// The state of this node, however old. Needs no other node.
@@ -32,7 +32,7 @@ pub enum Freshness {
     Any,
     /// The state after at least these log indexes. A client that knows the index of its own write reads that write.
     AtLeast(Vec<(GroupId, LogIndex)>),
-    /// The state after everything that was acknowledged before the read began.
+    /// The state after everything that was acknowledged before the read started.
     Linearizable,
 }
 
@@ -169,7 +169,7 @@ impl Reads {
         ApplyWaitResult::Behind(LogIndex(self.control.read().applied_index()))
     }
 
-    /// Waits until this node has applied everything that a group had committed when the call began.
+    /// Waits until this node has applied everything that a group had committed when the call started.
     async fn confirm(&self, group: GroupId, deadline: Instant) -> Result<(), ReadError> {
         let index = self.read_index(group, deadline).await?;
         planted_bug!(ReadNotAwaited => return Ok(()));
@@ -229,7 +229,7 @@ impl Reads {
         }
         tokio::select! {
             attempt = self.read_index_from(group, &leader, limit) => attempt,
-            // A stopped leader does not answer, but its connection stays open.
+            // A stopped leader does not respond, but its connection stays open.
             () = self.leaders.leader_lost(group, leader.node) => ReadIndexAttempt::NoAnswer,
         }
     }
@@ -245,8 +245,8 @@ impl Reads {
     }
 
     /// Asks another directory node which node leads a group, by requesting a read index, which changes nothing there. The
-    /// caller keeps `member_position` between calls, so that each call asks the next node. Returns `None` if that node
-    /// knows no leader or does not answer.
+    /// caller keeps `member_position` between calls, so that each call asks the next node. Returns `None` if that node knows
+    /// no leader or does not respond.
     pub(super) async fn query_leader(
         &self,
         group: GroupId,

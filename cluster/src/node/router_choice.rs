@@ -1,7 +1,7 @@
-//! The rule that makes one directory node the router of the cluster.
+//! The rule that makes one directory node the cluster's router.
 //!
-//! The rule reads only the control state, so nodes with the same state agree. A new router starts with an empty index,
-//! so the rule prefers the node that has been up longest: an election, or the return of a failed node, changes nothing.
+//! The rule reads only the control state, so nodes with the same state agree. A new router starts with an empty index, so the
+//! rule prefers the node that has been up longest: an election, or a failed node's return, changes nothing.
 
 use hearth_proto::v1::{NodeRecord, NodeState};
 

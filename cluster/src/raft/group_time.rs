@@ -1,4 +1,4 @@
-//! Time of a group, with which its leader stamps commands.
+//! Group time, with which the leader stamps commands.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ const STEP_MS_MAX: u64 = 3_600_000;
 /// Replaces [`STEP_MS_MAX`] until this node knows the time of the group. The reported time is then compared with the
 /// machine's clock, which may be far off.
 const FIRST_STEP_MS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
-/// How far the stamp of an entry may be ahead of the group's time. The limit exceeds [`STEP_MS_MAX`], because a node
-/// that refuses entries stops replicating.
+/// How far an entry's stamp may be ahead of the group's time. The limit exceeds [`STEP_MS_MAX`], because a node that refuses
+/// entries stops replicating.
 const STAMP_LEAD_MS_MAX: u64 = 24 * STEP_MS_MAX;
 /// How long a leader must report an implausible time until this node adopts it. A single wrong message must not
 /// suffice, because the time never goes back.
@@ -27,12 +27,12 @@ const DRIFT_MS_MAX: u64 = 2_000;
 
 const _: () = assert!(DRIFT_MS_MAX < ADOPT_AFTER_MS, "a time that stands still must not be adopted");
 
-/// The time of a group on this node. Clones share it.
+/// The group time on this node. Clones share it.
 ///
-/// The time advances with the leader's monotonic clock. Each append contains the leader's time, so the next leader
-/// continues from there, and steps of a machine's clock have no effect. The clocks of the voters decide only if no
-/// voter has followed a leader since its start, as after a restart of the whole cluster. Their median is used, which is
-/// right even if one clock is wrong. Of two clocks the earlier one is used, so that nothing expires early.
+/// The time advances with the leader's monotonic clock. Each append contains the leader's time, so the next leader continues
+/// from there, and steps in a machine's clock have no effect. The voters' clocks decide only if no voter has followed a
+/// leader since its start, as after a full cluster restart. Their median is used, which is right even if one clock is wrong.
+/// Of two clocks the earlier one is used, so that nothing expires early.
 #[derive(Clone, Debug)]
 pub(super) struct GroupTime(Arc<Mutex<TimeState>>);
 
@@ -54,7 +54,7 @@ struct DoubtedTime {
 struct TimeState {
     /// The latest known time of the group; `None` until this node has led the group or followed its leader.
     latest: Option<TimeObservation>,
-    /// The clock of this machine when the process started, and those of the voters that answered this candidate.
+    /// This machine's clock at process start, and the clocks of the voters that responded to this candidate.
     clocks: BTreeMap<NodeId, TimeObservation>,
     doubted: Option<DoubtedTime>,
 }
@@ -70,11 +70,11 @@ impl GroupTime {
         Self(Arc::new(Mutex::new(TimeState { latest: None, clocks, doubted: None })))
     }
 
-    /// Returns the time with which this node stamps a command: the known time of the group, or else the median of the
-    /// known clocks. The stamp is never before `replicated_ms`, the stamp of the last applied command.
+    /// Returns the time with which this node stamps a command: the known group time, or else the median of the known clocks.
+    /// The stamp is never before `replicated_ms`, the last applied command's stamp.
     ///
-    /// Only a leader records the stamp as the time of the group. Another node may soon follow a leader, and must not
-    /// spread the time of its own clock.
+    /// Only a leader records the stamp as the group time. Another node may soon follow a leader, and must not spread its own
+    /// clock time.
     pub(super) fn stamp_ms(&self, replicated_ms: u64, is_leader: bool, now: Instant) -> u64 {
         planted_bug!(TimeGoesBack => return now_ms());
         let mut state = self.0.lock();
@@ -94,9 +94,8 @@ impl GroupTime {
         self.0.lock().latest.map(|latest| latest.continued_ms(now))
     }
 
-    /// The latest stamp that this node accepts in an entry from a leader. The limit is a fixed lead over the latest of
-    /// three times: the known time of the group, `replicated_ms` (the stamp of the last applied command), and the
-    /// machine's clock.
+    /// The latest stamp that this node accepts in an entry from a leader. The limit is a fixed lead over the latest of three
+    /// times: the known group time, `replicated_ms` (the last applied command's stamp), and the machine's clock.
     ///
     /// The machine's clock counts because the monotonic clock, which advances the known time, stands still during a
     /// suspension.
@@ -145,8 +144,8 @@ impl GroupTime {
         }
     }
 
-    /// Records the machine clock of a voter that has answered this candidate. If the candidate wins without knowing the
-    /// time of the group, it starts from the median of these clocks. Zero means that the voter has sent no clock.
+    /// Records the machine clock of a voter that has responded to this candidate. If the candidate wins without knowing the
+    /// group time, it starts from the median of these clocks. Zero means that the voter has sent no clock.
     pub(super) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
         if clock_ms > 0 {
             self.0.lock().clocks.insert(voter, TimeObservation { time_ms: clock_ms, observed_at: now });
@@ -163,7 +162,7 @@ impl TimeState {
         }
     }
 
-    /// The latest time that this node accepts from another member at once.
+    /// The latest time that this node accepts from another member immediately.
     fn plausible_ms_max(&self, now: Instant) -> u64 {
         match self.latest {
             Some(latest) => latest.continued_ms(now).saturating_add(STEP_MS_MAX),

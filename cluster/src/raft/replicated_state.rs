@@ -1,4 +1,4 @@
-//! The applied state of a group, which the state machine changes and snapshots and readers share.
+//! A group's applied state, which the state machine modifies and which snapshots and readers share.
 
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
@@ -13,7 +13,7 @@ pub(crate) struct Members {
     pub(crate) voters: Vec<NodeId>,
     /// Nodes that receive the log but do not vote.
     pub(crate) learners: Vec<NodeId>,
-    /// Whether a change of voters has begun and not ended.
+    /// Whether a voter change is in progress.
     pub(crate) joint: bool,
 }
 
@@ -45,8 +45,8 @@ pub(crate) struct MemberContact {
     pub(crate) address: String,
 }
 
-/// Term and index of a log entry; zeros stand for no entry. Of two logs, the one with the greater last position is the
-/// more up-to-date one.
+/// A log entry's term and index; zeros mean no entry. Of two logs, the one with the greater last position is the more
+/// up-to-date one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogPosition {
     pub(crate) term: u64,

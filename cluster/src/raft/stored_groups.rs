@@ -1,5 +1,4 @@
-//! The groups of a node that does not run, as they are on disk. They can be rewritten so that the node is their only
-//! voter.
+//! A stopped node's on-disk Raft groups. They can be rewritten so that the node is their only voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -55,9 +54,9 @@ struct StoredGroup {
 }
 
 impl StoredGroups {
-    /// Opens the metadata folder of a node that does not run, and finds the last entry and the members of each group. On a
-    /// directory node, the control state includes the whole log, also entries that may not be committed. On a storage node
-    /// it is the state that was relayed last, and the directory is empty.
+    /// Opens a stopped node's metadata folder, and finds the last entry and the members of each group. On a directory node,
+    /// the control state includes the whole log, also entries that may not be committed. On a storage node it is the state
+    /// that was relayed last, and the directory is empty.
     ///
     /// # Errors
     /// [`StoredGroupsError`], also while a process has the folder open, and if the node has no control state.
@@ -96,7 +95,7 @@ impl StoredGroups {
         }
     }
 
-    /// Term and index of the last entry in the log of the control group.
+    /// Term and index of the last control group log entry.
     pub(crate) fn last_control_entry(&self) -> LogPosition {
         LogPosition::of(self.control_group().last)
     }
@@ -109,7 +108,7 @@ impl StoredGroups {
     /// Whether `nodes` are a quorum of every group.
     pub(crate) fn have_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
         for group in &self.groups {
-            // During a change of voters, a quorum needs a majority of the old voters and one of the new voters.
+            // During a voter change, a quorum needs both a majority of the old voters and a majority of the new voters.
             for voters in group.membership.get_joint_config() {
                 let present_count = voters.iter().filter(|id| nodes.contains(&NodeId(**id))).count();
                 if present_count <= voters.len() / 2 {
@@ -120,7 +119,7 @@ impl StoredGroups {
         true
     }
 
-    /// The epoch that began with an earlier recovery, if there was one.
+    /// The epoch that started with an earlier recovery, if there was one.
     ///
     /// # Errors
     /// [`OpenError`] if the disk fails.
@@ -129,12 +128,12 @@ impl StoredGroups {
     }
 
     /// Rewrites the logs to recover a cluster that has lost its majority. One atomic write stores `epoch`, appends a
-    /// membership with `node` as the only voter to every log, and appends `command` to the log of the control group.
-    /// A directory node keeps its entries, although some may never have been committed. A storage node first receives
-    /// snapshots that replace its logs.
+    /// membership with `node` as the only voter to every log, and appends `command` to the control group log. A directory
+    /// node keeps its entries, although some may never have been committed. A storage node first receives snapshots that
+    /// replace its logs.
     ///
     /// # Errors
-    /// An error of the disk. The node is still in its old cluster then, and the call may be repeated.
+    /// A disk error. The node is still in its old cluster then, and the call may be repeated.
     pub(crate) fn make_only_voter(
         &self,
         epoch: ClusterEpoch,
@@ -195,8 +194,8 @@ impl StoredGroups {
 }
 
 impl StoredGroup {
-    /// Describes a group of which a storage node has no current log. The control group continues after the relayed state.
-    /// A directory group begins empty, at a position after everything that the node had as a former member.
+    /// Describes a group of which a storage node has no current log. The control group continues after the relayed state. A
+    /// directory group starts empty, at a position after everything that the node had as a former member.
     fn after_relayed_state(id: GroupId, control: &ReplicatedState, log: LogStore) -> io::Result<Self> {
         let mut last = control.applied.ok_or_else(|| no_copy_error(id))?;
         if id != GroupId::CONTROL

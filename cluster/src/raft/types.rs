@@ -12,7 +12,7 @@ use prost::Message;
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Commands of at least this size share the memory of the message that contained them.
+/// Commands of at least this size share memory with the message that contained them.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
 openraft::declare_raft_types!(
@@ -47,14 +47,14 @@ pub(crate) struct CommandBytes(pub(crate) Bytes);
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Reply(pub(crate) v1::Outcome);
 
-/// A member's answer to an append.
+/// A member's response to an append.
 ///
-/// The answer has no position in the log. A member accepts all entries of an append or none, so the leader takes the
-/// position from its own request, and a faulty member cannot acknowledge entries that it never received.
+/// The response has no log position. A member accepts all entries in an append or none, so the leader takes the position from
+/// its own request, and a faulty member cannot acknowledge entries that it never received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum AppendResponse {
     Accepted,
-    /// The member's log lacks the entry that precedes those of the append.
+    /// The member's log is missing the entry that precedes the appended entries.
     Conflict,
     /// The member has voted in a later term.
     HigherVote(Vote),

@@ -1,8 +1,8 @@
-//! The two roles of a node, and the one interface through which the other modules use the directory.
+//! The two node roles, and the one interface through which the other modules use the directory.
 //!
-//! A [`DirectoryNode`] answers from its own copy. A [`StorageNode`] asks a directory node. The leaders decide which role a
-//! node has, and may change it at any time, so callers get the current [`Role`] from [`Roles`] for each operation.
-//! A directory node that leads a group also does the work of [`leader`].
+//! A [`DirectoryNode`] serves queries from its own copy. A [`StorageNode`] asks a directory node. The leaders decide which
+//! role a node has, and may change it at any time, so callers get the current [`Role`] from [`Roles`] for each operation. A
+//! directory node that leads a group also performs the duties in [`leader`].
 
 mod directory_node;
 pub(crate) mod leader;
@@ -25,8 +25,8 @@ use crate::membership::Introductions;
 use crate::node::replicas::{LookupResult, ReplicaQuery, ReplicaTotals, fingerprints_of};
 use crate::node::{NodeParts, restart_on_change};
 
-/// Interval at which the role is updated without a change of the control state, and a failed update is repeated. The
-/// cause of a failure, such as a full disk, may end without any notification (INV-RECOVER).
+/// Interval at which the role is updated without a control state change, and a failed update is repeated. The cause of a
+/// failure, such as a full disk, may clear without any notification (INV-RECOVER).
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Stands in a message for a copy whose age is unknown.
 const UNKNOWN_STALENESS_MS: u64 = u64::MAX;
@@ -110,8 +110,8 @@ impl Role<'_> {
         }
     }
 
-    /// Returns the payload bytes on each node's most durable tier. The call never waits: a storage node returns the last
-    /// answer of the directory, and requests a new one if that is old.
+    /// Returns the payload bytes on each node's most durable tier. The call never waits: a storage node returns the
+    /// directory's last response, and requests a new one if that is old.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         match self {
             Self::Directory(node) => node.used_bytes(),
@@ -119,8 +119,8 @@ impl Role<'_> {
         }
     }
 
-    /// Whether another node has a replica of the block that is at least as durable as this node's. The call never waits:
-    /// a storage node queues a request to the directory, and returns `Pending` until the answer has arrived.
+    /// Whether another node has a replica of the block that is at least as durable as this node's. The call never waits: a
+    /// storage node queues a request to the directory, and returns `Pending` until the response has arrived.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         match self {
             Self::Directory(node) => node.remote_durability(id),
@@ -200,8 +200,8 @@ impl Roles {
     }
 
     /// Starts and stops this node's groups, and changes its role, as the leaders decide. The groups start when the first
-    /// message of a leader arrives, and are checked after each change of the control state. A failed update is repeated
-    /// until it succeeds. Never returns.
+    /// message from a leader arrives, and are checked after each control state change. A failed update is repeated until it
+    /// succeeds. Never returns.
     pub(crate) async fn keep_updated(&self) {
         let mut control_changed = self.parts.control.subscribe();
         loop {

@@ -1,4 +1,4 @@
-//! Versions of commands, and their constructors.
+//! Command versions and constructors.
 
 use bytes::Bytes;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;

@@ -1,4 +1,4 @@
-//! Encoding of the deltas in a block report.
+//! Delta encoding for block reports.
 //!
 //! A report consists of runs: fingerprints of blocks whose deltas share all other fields. `command.proto` specifies the
 //! bytes.
@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use hearth_proto::{BlockDelta, Fingerprint, NamespaceId, Tier};
 
-/// Size of the header of a run.
+/// Run header size.
 const RUN_HEADER_BYTES: usize = 14;
-/// Offset of the number of blocks in a header. It is the last field.
+/// Offset of the block count in a header. It is the last field.
 const BLOCK_COUNT_OFFSET: usize = 10;
 
 /// A change of a node's replicas, as the directory applies it.
@@ -21,13 +21,12 @@ pub(crate) struct FingerprintDelta {
     pub(crate) payload_len: u32,
 }
 
-/// Encodes changes of a node's blocks for the field `runs` of a block report, in the order given. Consecutive changes
-/// with the same namespace, tier, direction and payload length form a run, which has one header and a fingerprint for
-/// each block.
+/// Encodes a node's block changes for a block report's `runs` field, in the order given. Consecutive changes with the same
+/// namespace, tier, direction and payload length form a run, which has one header and a fingerprint for each block.
 pub fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
     // The capacity assumes few runs, which is usual. Even if each run has only one delta, the buffer grows only once.
     let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_HEADER_BYTES);
-    // The number of blocks in a run is known only at its end, so `finish` writes it into the header afterwards.
+    // A run's block count is known only at its end, so `finish` writes it into the header afterwards.
     let mut open_run: Option<OpenRun> = None;
     for delta in deltas {
         let header = RunHeader::of(&delta);
@@ -103,16 +102,16 @@ impl RunHeader {
     }
 }
 
-/// The run to which [`pack_runs`] appends fingerprints. Its header lacks the number of blocks.
+/// The run to which [`pack_runs`] appends fingerprints. Its header has no block count yet.
 #[derive(Clone, Copy)]
 struct OpenRun {
     header: RunHeader,
-    /// Where the header begins in the output.
+    /// Where the header starts in the output.
     offset: usize,
 }
 
 impl OpenRun {
-    /// Writes the number of blocks into the header. The run ends where `out` ends.
+    /// Writes the block count into the header. The run ends where `out` ends.
     fn finish(self, out: &mut [u8]) {
         let (header, fingerprints) = out[self.offset..].split_at_mut(RUN_HEADER_BYTES);
         let block_count = (fingerprints.len() / Fingerprint::BYTES) as u32;

@@ -1,6 +1,6 @@
-//! Replicated state of each group, and the only function that changes it.
+//! Each group's replicated state, and the only function that changes it.
 //!
-//! Pure: no clock, randomness, files, sockets or tasks. Time is the stamp of a command. The same commands in the same
+//! Pure: no clock, randomness, files, sockets or tasks. Time comes from each command's stamp. The same commands in the same
 //! order give the same bytes on every replica, which tests check with [`State::encode`].
 
 pub(crate) mod command;
@@ -134,11 +134,10 @@ impl State {
         }
     }
 
-    /// Begins a snapshot of the current state. Returns all records except the blocks, and in a directory group a cursor
-    /// with which [`Self::write_snapshot`] writes the blocks while further commands are applied.
+    /// Starts a snapshot of the current state. Returns all records except the blocks, and in a directory group a cursor with
+    /// which [`Self::write_snapshot`] writes the blocks while further commands are applied.
     ///
-    /// `number` must differ from that of every earlier snapshot. An earlier snapshot that is unfinished cannot be
-    /// continued.
+    /// `number` must differ from every earlier snapshot number. An earlier snapshot that is unfinished cannot be continued.
     pub(crate) fn begin_snapshot(
         &mut self,
         number: u64,
@@ -154,11 +153,11 @@ impl State {
         (records, cursor)
     }
 
-    /// Appends the next blocks of the snapshot to `out`, from about `slots_max` slots. The bytes are the value of one
+    /// Appends the snapshot's next blocks to `out`, from about `slots_max` slots. The bytes are the value of one
     /// [`RecordKey::Blocks`] record, and may be empty. Returns whether further slots remain.
     ///
     /// # Errors
-    /// [`SnapshotSuperseded`] if another snapshot was begun.
+    /// [`SnapshotSuperseded`] if another snapshot was started.
     pub(crate) fn write_snapshot(
         &self,
         cursor: &SnapshotCursor,
@@ -180,7 +179,7 @@ impl State {
         }
     }
 
-    /// The keys of all records except those of blocks, in the order in which they are restored.
+    /// The keys of all non-block records, in restore order.
     fn sorted_record_keys(&self) -> Vec<RecordKey> {
         let mut keys = match self {
             Self::Control(control) => control.record_keys(),
@@ -201,7 +200,7 @@ impl State {
         value
     }
 
-    /// Restores one record of a snapshot. Records must be restored in the order of their keys.
+    /// Restores one snapshot record. Records must be restored in key order.
     ///
     /// # Errors
     /// [`RecordError`] if the record belongs to another group or is damaged. The state is then unusable.
@@ -216,7 +215,7 @@ impl State {
         }
     }
 
-    /// Returns the keys and values of all records except those of blocks, in the order in which they are restored.
+    /// Returns the keys and values of all non-block records, in restore order.
     pub(crate) fn records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
         let keys = self.sorted_record_keys();
         keys.iter().map(|key| (key.encode(), self.record(key))).collect()

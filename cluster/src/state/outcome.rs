@@ -64,8 +64,8 @@ pub(super) fn report_applied(applied: v1::ReportApplied) -> v1::Outcome {
     outcome(Kind::ReportApplied(applied))
 }
 
-/// A report or a resync was not applied, because an earlier one is missing. `next_sequence` is the expected sequence
-/// number, or zero if the node must begin a resync.
+/// A report or a resync was not applied, because an earlier one is missing. `next_sequence` is the expected sequence number,
+/// or zero if the node must start a resync.
 pub(super) fn report_gap(next_sequence: u64) -> v1::Outcome {
     outcome(Kind::ReportGap(v1::ReportGap { next_sequence }))
 }

@@ -1,9 +1,9 @@
-//! Keys of the records of a state. Within one group, their encodings sort like the keys.
+//! State record keys. Within one group, encoded keys sort in the same order as the keys.
 
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use prost::Message;
 
-// The first byte of an encoded key, which names the kind of the record.
+// The first byte of an encoded key, which names the record kind.
 const CLUSTER: u8 = 1;
 const NODE: u8 = 2;
 const REPLICA_NODE: u8 = 3;
@@ -155,7 +155,7 @@ pub(super) fn encode_if_present(record: Option<&impl Message>, out: &mut Vec<u8>
     true
 }
 
-/// Returns the namespace with which `bytes` begins, and the bytes after it.
+/// Returns the namespace at the start of `bytes`, and the bytes after it.
 fn decode_namespace(bytes: &[u8]) -> Result<(NamespaceId, &[u8]), RecordError> {
     let (namespace, rest) = bytes.split_first_chunk::<4>().ok_or(RecordError("a key without a namespace"))?;
     Ok((NamespaceId(u32::from_be_bytes(*namespace)), rest))

@@ -1,4 +1,4 @@
-//! Shares of namespaces in tables that all of them use, so that none can fill a table alone (INV-TENANT).
+//! Per-namespace shares in shared tables, so that no namespace can fill a table alone (INV-TENANT).
 //!
 //! A namespace may have as many entries as the table has free ones. A single namespace therefore gets half of a table,
 //! two get a third each, and there is always space for another namespace.
@@ -9,7 +9,7 @@
 use hearth_proto::NamespaceId;
 use rustc_hash::FxHashMap;
 
-/// Number of entries of each namespace in a table.
+/// Entry count per namespace in a table.
 #[derive(Debug, Default)]
 pub(crate) struct NamespaceCounts {
     counts: FxHashMap<NamespaceId, usize>,

@@ -1,13 +1,12 @@
-//! The parts that both long-running programs need, `hearthd` and `hearth-gateway`. Each program has its own settings,
-//! routes and permissions.
+//! Code shared by the two daemons, `hearthd` and `hearth-gateway`. Each daemon has its own settings, routes and permissions.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`settings`] | flags, environment and settings file, merged |
-//! | [`variables`] | checks of environment variables |
-//! | [`http`] | a server that limits the connections, memory and time of its callers |
-//! | [`telemetry`] | the log, and the export of traces and metrics |
-//! | [`open_files`] | the limit of open files |
+//! | [`variables`] | environment variable checks |
+//! | [`http`] | a server that limits its callers' connections, memory and time |
+//! | [`telemetry`] | logging, and trace and metric export |
+//! | [`open_files`] | the open file limit |
 
 pub mod http;
 pub mod open_files;

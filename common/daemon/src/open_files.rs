@@ -1,4 +1,4 @@
-//! The limit of the open files of a process.
+//! The process's open file limit.
 
 use hearth_proto::limits::CONNECTIONS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -7,8 +7,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// connection, and more for the control plane and the databases.
 pub const OPEN_FILES_MIN: u64 = 10 * CONNECTIONS_MAX as u64;
 
-/// Raises the limit of open files to the maximum that the system allows. Each connection is an open file, and
-/// the default limit is too low for a server.
+/// Raises the open file limit to the system maximum. Each connection is an open file, and the default limit is too low for a
+/// server.
 pub fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {

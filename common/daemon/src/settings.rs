@@ -1,9 +1,9 @@
-//! The sources of a program's settings: flags, environment variables, a TOML file and defaults, in this order of
-//! precedence. `hearthd` and the gateway use this module.
+//! Settings sources, in precedence order: flags, environment variables, a TOML file and defaults. `hearthd` and the gateway
+//! use this module.
 //!
-//! A program declares each setting as one field of a [`clap::Args`], under the help heading [`FIXED`] or [`RELOADED`].
-//! Its key in the file is the name of its flag, with underscores. The values of the file are passed to clap as further
-//! flags, so one parser checks the values of all sources. The program checks how settings combine, and applies changes.
+//! A daemon declares each setting as one field in a [`clap::Args`], under the help heading [`FIXED`] or [`RELOADED`]. The
+//! setting's key in the file is its flag name, with underscores. File values are passed to clap as additional flags, so one
+//! parser validates all sources. The daemon checks how settings combine, and applies changes.
 
 use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
@@ -19,16 +19,16 @@ use toml::{Table, Value};
 
 use crate::variables::with_empty_variables;
 
-/// Help heading of the settings that a program reads only at its start.
+/// Help heading for the settings that are read only at startup.
 pub const FIXED: &str = "Settings that need a restart";
-/// Help heading of the settings that a running program takes from its changed file.
+/// Help heading for the settings that a running process reloads when its file changes.
 pub const RELOADED: &str = "Settings that apply when the file changes";
 
-/// The command line and the environment of a program, with the values of its settings file once these are merged.
+/// A process's command line and environment, plus the settings file's values once they are merged.
 #[derive(Clone, Default)]
 pub struct SettingSources {
     command: Command,
-    /// The command line, which begins with the name of the program.
+    /// The command line, starting with the binary name.
     arguments: Vec<OsString>,
     /// The values of the command line, the environment and the defaults.
     without_file: ArgMatches,
@@ -49,7 +49,7 @@ pub enum SettingsFileError {
 }
 
 impl SettingSources {
-    /// Parses a command line and the environment. `command` must have the argument `config`, the path of the file.
+    /// Parses a command line and the environment. `command` must have the argument `config`, the settings file path.
     ///
     /// # Errors
     /// A flag is unknown, a value is invalid, or the user asks for help. [`clap::Error::exit`] prints the message.
@@ -70,7 +70,7 @@ impl SettingSources {
         is_given(&self.without_file, field)
     }
 
-    /// Returns the content of the settings file, which is empty if the program has no file.
+    /// Returns the settings file's content, or an empty table if no file is configured.
     ///
     /// # Errors
     /// The file cannot be read, or is not TOML.
@@ -97,9 +97,8 @@ impl SettingSources {
         Ok(table)
     }
 
-    /// Combines the command line and the environment with the values of `file`, and returns the result. The values of a
-    /// previously merged file are dropped. `own_keys` are keys of the file that have no flag, and that the program reads
-    /// itself.
+    /// Combines the command line and the environment with the values in `file`, and returns the result. Values from a
+    /// previously merged file are dropped. `own_keys` are file keys that have no flag, and that the caller reads itself.
     ///
     /// # Errors
     /// The file has an unknown key or an invalid value.
@@ -116,9 +115,8 @@ impl SettingSources {
         Ok(merged)
     }
 
-    /// Converts the values of `file` to command line flags, so that clap can check them. Skips `own_keys`, and the
-    /// settings that the command line or the environment overrides. Fails for an unknown key, or a value of the wrong
-    /// TOML type.
+    /// Converts the values in `file` to command line flags, so that clap can check them. Skips `own_keys`, and the settings
+    /// that the command line or the environment overrides. Fails for an unknown key, or a value with the wrong TOML type.
     fn file_flags(&self, file: &Table, own_keys: &[&str]) -> Result<Vec<OsString>, SettingsFileError> {
         let mut file_flags = Vec::new();
         for (key, value) in file {
@@ -140,12 +138,12 @@ impl SettingSources {
         Ok(file_flags)
     }
 
-    /// Returns the parsed settings. `S` must be the type that has declared the arguments of the command.
+    /// Returns the parsed settings. `S` must be the type that declared the command's arguments.
     pub fn settings<S: FromArgMatches>(&self) -> S {
         S::from_arg_matches(&self.with_file).expect("clap has checked the arguments that this type declares")
     }
 
-    /// Returns the value of each setting, including the defaults, as a file that [`Self::merge`] accepts.
+    /// Returns every setting's value, including the defaults, as a file that [`Self::merge`] accepts.
     pub fn to_table(&self) -> Table {
         let mut table = Table::new();
         for setting in self.declared() {
@@ -183,7 +181,7 @@ impl SettingSources {
         keys
     }
 
-    /// Returns the error for a problem in the content of the settings file.
+    /// Returns the error for invalid content in the settings file.
     pub fn invalid_file(&self, problem: String) -> SettingsFileError {
         SettingsFileError::Invalid { path: self.file().map(Path::to_owned).unwrap_or_default(), problem }
     }
@@ -209,7 +207,7 @@ pub fn path_value() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(path::expand)
 }
 
-/// Returns the parser for the path of a data file. It expands only `~`.
+/// Returns the parser for a data file path. It expands only `~`.
 pub fn data_path_value() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(path::expand_home)
 }
@@ -234,7 +232,7 @@ where
     }
 }
 
-/// Returns the message of a clap error in one line, without the usage.
+/// Returns a clap error's message as one line, without the usage text.
 pub fn summarize(error: &clap::Error) -> String {
     let text = error.to_string();
     let first_paragraph = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
@@ -263,18 +261,17 @@ fn flag_of(setting: &Arg) -> &str {
     setting.get_long().expect("every setting has a long flag")
 }
 
-/// Returns the key of a setting in the file: the name of its flag, with underscores instead of hyphens.
+/// Returns a setting's key in the file: its flag name, with underscores instead of hyphens.
 fn key_of(setting: &Arg) -> String {
     flag_of(setting).replace('-', "_")
 }
 
-/// Converts the value that the file has for `setting` to flags: one for each element of a list, and none for a switch
-/// that is `false`.
+/// Converts the value that the file has for `setting` to flags: one per list element, and none for a switch that is `false`.
 ///
 /// An array for a setting that is one comma-separated list becomes that list.
 ///
-/// The error describes the required type, as the end of a sentence that begins with the key. It omits the value, which
-/// could be a secret.
+/// The error describes the required type, as the end of a sentence that starts with the key. It omits the value, which could
+/// be a secret.
 fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str> {
     let flag = flag_of(setting);
     if matches!(setting.get_action(), ArgAction::SetTrue) {

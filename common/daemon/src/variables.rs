@@ -1,7 +1,7 @@
-//! Checks of the environment variables with Hearth's prefix: for stray white space, for empty values, and for unknown names.
+//! Checks environment variables with Hearth's prefix for stray white space, empty values and unknown names.
 //!
-//! An unknown variable is misspelt, or belongs to another release. It causes a warning and no error, because the user's own
-//! scripts may set variables with the same prefix.
+//! An unknown variable is misspelt, or belongs to another release. It causes a warning rather than an error, because the
+//! user's own scripts may set variables with the same prefix.
 
 use std::os::unix::process::CommandExt;
 
@@ -35,15 +35,15 @@ const CLIENT_VARIABLES: &[&str] = &[
     "HEARTH_SEGMENT_TOKENS",
     "HEARTH_STAGING_BYTES",
 ];
-/// The prefix of all variables of Hearth.
+/// The prefix for all Hearth variables.
 pub const HEARTH_PREFIX: &str = "HEARTH_";
-/// The prefix of the variables that only the gateway reads.
+/// The prefix for variables that only the gateway reads.
 pub const GATEWAY_PREFIX: &str = "HEARTH_GATEWAY_";
 /// A variable is a misspelt setting if it differs from one in at most one of this many letters.
 const LETTERS_PER_TYPO: usize = 4;
 
-/// Removes the white space around the values of Hearth's variables, such as the carriage returns from a file with the line
-/// endings of Windows. With one in `HEARTH_REVISION`, an engine would silently share no blocks.
+/// Trims white space from Hearth's variables, such as the carriage returns from a file with Windows line endings. With a
+/// carriage return in `HEARTH_REVISION`, an engine would silently share no blocks.
 ///
 /// Safe Rust cannot change the environment, so the process replaces itself if a value changes. Call this first in `main`.
 pub fn trim_variables() {
@@ -84,15 +84,15 @@ pub fn with_empty_variables(mut error: clap::Error, command: &Command) -> clap::
     error
 }
 
-/// Logs the warnings of [`unknown_variables`].
+/// Logs the warnings from [`unknown_variables`].
 pub fn warn_of_unknown_variables(command: &Command, prefix: &str) {
     for warning in unknown_variables(command, prefix) {
         tracing::warn!("{warning}");
     }
 }
 
-/// Returns a warning for each variable of this process that starts with `prefix`, and is neither a setting of `command` nor
-/// meant for another program. The warning omits the value, which could be a secret.
+/// Returns a warning for each environment variable that starts with `prefix`, and is neither a `command` setting nor meant
+/// for another binary. The warning omits the value, which could be a secret.
 pub fn unknown_variables(command: &Command, prefix: &str) -> Vec<String> {
     let settings: Vec<&str> = command.get_arguments().filter_map(|arg| arg.get_env()?.to_str()).collect();
     let mut warnings = Vec::new();
@@ -105,7 +105,7 @@ pub fn unknown_variables(command: &Command, prefix: &str) -> Vec<String> {
     warnings
 }
 
-/// Returns the variable among `settings` of which `name` is a misspelt form. All settings start with [`HEARTH_PREFIX`].
+/// If `name` is a misspelling of a variable in `settings`, returns that variable. All settings start with [`HEARTH_PREFIX`].
 pub fn nearest_setting<'a>(name: &str, settings: &[&'a str]) -> Option<&'a str> {
     let distances = settings.iter().map(|setting| (strsim::damerau_levenshtein(name, setting), *setting));
     let (distance, nearest) = distances.min()?;

@@ -1,8 +1,8 @@
-//! The allocation of shared memory in transparent huge pages, for the arena and for staging memory.
+//! Allocates shared memory in transparent huge pages, for the arena and for staging memory.
 //!
-//! A NIC needs an entry in its tables for each page that is registered, and a drive one segment for each page of a transfer.
-//! With small pages, a transfer of 1 MiB takes up to twice as long and twice the CPU time. Huge pages are also the fastest way
-//! to allocate the memory.
+//! A NIC needs one table entry per registered page, and a drive needs one segment per page in a transfer. With small pages, a
+//! 1 MiB transfer takes up to twice as long and twice the CPU time. Huge pages are also the fastest way to allocate the
+//! memory.
 //!
 //! *Source*: `MADV_COLLAPSE` in madvise(2).
 #![allow(unsafe_code)] // Advice about mapped memory has no safe form.
@@ -13,12 +13,12 @@ use std::ptr::NonNull;
 
 use rustix::param::page_size;
 
-/// The size of a huge page. The kernel can map one only if the address and the offset in the file are multiples of it.
+/// The huge page size. The kernel can map a huge page only if the address and the file offset are multiples of this size.
 pub const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Page size from which pages are not collapsed into huge pages. A transparent huge page then has 512 MiB, which a running
 /// host rarely has in one piece, and a transfer has few segments even without huge pages.
 const LARGE_PAGE_BYTES: usize = 64 << 10;
-/// Bytes that one call collapses. Each call interrupts all processors of the host, to drain their lists of pages.
+/// Bytes collapsed per call. Each call interrupts every processor on the host to drain its page lists.
 const BATCH_BYTES: usize = 1 << 30;
 /// Attempts for a page that the kernel reports as temporarily busy.
 const ATTEMPTS_MAX: usize = 3;
@@ -26,10 +26,10 @@ const ATTEMPTS_MAX: usize = 3;
 const FAILURES_MAX: usize = 32;
 
 /// Allocates the pages of `memory` now, as huge pages where the system permits it. The contents do not change, and other
-/// threads may use the memory meanwhile. The pages come from the NUMA node of the calling thread.
+/// threads may use the memory meanwhile. The pages come from the calling thread's NUMA node.
 ///
 /// # Errors
-/// A part of the memory has small pages, or is allocated only on first use.
+/// Part of the memory has small pages, or is allocated only on first use.
 ///
 /// # Safety
 /// `memory` is part of a writable mapping that exists during the call.
@@ -62,8 +62,8 @@ fn allocate_with(
     result
 }
 
-/// Builds the huge pages at `addresses` in batches. The kernel skips a busy page, and ends a batch at a page that it cannot
-/// allocate, so a batch that fails is repeated page by page.
+/// Builds the huge pages at `addresses` in batches. The kernel skips a busy page, and stops a batch at a page that it cannot
+/// allocate, so a failed batch is retried page by page.
 fn collapse(
     addresses: Range<usize>,
     page_bytes: usize,

@@ -1,3 +1,3 @@
-//! The crate `rocksdb`, with a quicker build of its C++ library. `build.rs` describes that build.
+//! The `rocksdb` crate, with a faster build for its C++ library. `build.rs` describes that build.
 
 pub use rocksdb::*;

@@ -9,7 +9,7 @@ use http::uri::Authority;
 /// Longest host name that DNS allows, with the final dot.
 const HOST_BYTES_MAX: usize = 254;
 
-/// An address of the form `HOST:PORT`, to which a client can connect.
+/// A `HOST:PORT` address that a client can connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     /// A host name or an IP address.
@@ -65,7 +65,7 @@ fn is_host(host: &str) -> bool {
 /// Parses `HOST:PORT`, and returns it in the form that resolvers accept.
 ///
 /// # Errors
-/// The text has another form.
+/// The text is not in that form.
 pub fn parse_host_port(text: &str) -> Result<String, String> {
     Ok(text.parse::<HostPort>()?.to_string())
 }
@@ -73,7 +73,7 @@ pub fn parse_host_port(text: &str) -> Result<String, String> {
 /// Parses a host name or an IP address.
 ///
 /// # Errors
-/// The text has another form, or has a port.
+/// The text is neither, or includes a port.
 pub fn parse_host(text: &str) -> Result<String, String> {
     let text = text.trim();
     if text.parse::<Ipv6Addr>().is_ok() {
@@ -85,10 +85,10 @@ pub fn parse_host(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses the `IP:PORT` of a listener.
+/// Parses a listener's `IP:PORT`.
 ///
 /// # Errors
-/// The text has another form.
+/// The text is not in that form.
 pub fn parse_socket(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     text.parse().map_err(|_| format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))

@@ -1,9 +1,9 @@
-//! Durations, such as `500ms`, `24h`, `1h 30min` or `7 days`. A plain number has the unit of its setting.
+//! Durations, such as `500ms`, `24h`, `1h 30min` or `7 days`. A plain number uses the setting's unit.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// The unit of a setting.
+/// A duration setting's unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are the units")]
 pub enum TimeUnit {
@@ -30,7 +30,7 @@ impl TimeUnit {
     }
 }
 
-/// Parses a duration. A plain number has the `unit`.
+/// Parses a duration. A plain number is interpreted in `unit`.
 ///
 /// # Errors
 /// The text is not a duration, or has the unit `M`, which could be minutes or months.
@@ -68,9 +68,9 @@ fn saturating_duration(milliseconds: u128) -> Duration {
     }
 }
 
-/// Returns a parser for a setting that is a whole number of a `unit` within `range`.
+/// Returns a parser for a setting that is a whole multiple of `unit` within `range`.
 ///
-/// The parser refuses a remainder. Rounding `500ms` to 0 seconds would turn many limits off.
+/// The parser rejects a fractional value. Rounding `500ms` to 0 seconds would disable many limits.
 pub fn whole<T>(
     unit: TimeUnit,
     range: RangeInclusive<T>,
@@ -107,8 +107,8 @@ pub fn parse_ms(text: &str) -> Result<u64, String> {
     whole(TimeUnit::Milliseconds, 0..=u64::MAX)(text)
 }
 
-/// Formats a duration in the largest unit of which it has at least two, such as `90 s` or `3 h`. From one to ten seconds,
-/// the result has one decimal.
+/// Formats a duration in the largest unit that gives a value of at least two, such as `90 s` or `3 h`. From one to ten
+/// seconds, the result has one decimal.
 pub fn format(duration: Duration) -> String {
     let seconds = duration.as_secs_f64();
     for (unit_seconds, unit) in [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")] {

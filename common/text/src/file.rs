@@ -1,4 +1,4 @@
-//! The text of files that people edit.
+//! Decoding for hand-edited text files.
 
 use std::borrow::Cow;
 use std::io;
@@ -22,7 +22,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     Ok(decode(&std::fs::read(path)?).into_owned())
 }
 
-/// Reads a PEM file, which may have been joined from several files.
+/// Reads a PEM file, which may have been concatenated from several files.
 ///
 /// # Errors
 /// The file cannot be read.

@@ -1,8 +1,8 @@
 //! Parsers and printers for the values that people type and read.
 //!
-//! Each kind of value has one parser, which flags, settings files, environment variables and the Python package share.
-//! A library does the parsing. This crate refuses the forms that the library would silently misread, and adds messages
-//! that state a valid form. Every parser ignores surrounding white space, and accepts the output of its printer.
+//! Each value type has one parser, which flags, settings files, environment variables and the Python package share. A library
+//! does the parsing. This crate refuses the forms that the library would silently misread, and adds messages that state a
+//! valid form. Every parser ignores surrounding white space, and accepts its printer's output.
 //!
 //! | module | content |
 //! |---|---|
@@ -10,9 +10,9 @@
 //! | [`duration`] | durations, such as `24h` |
 //! | [`list`] | comma-separated lists |
 //! | [`address`] | hosts, `HOST:PORT` and `IP:PORT` |
-//! | [`url`] | the base URLs of engines and gateways |
+//! | [`url`] | engine and gateway base URLs |
 //! | [`path`] | paths with `~` and variables |
-//! | [`file`](mod@file) | the text of a file |
+//! | [`file`](mod@file) | text file decoding |
 //! | [`name`] | user-chosen names in terminals, JSON and metrics |
 
 pub mod address;

@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-/// The items in one value of a setting. Under its own name, clap would take the `Vec` for a repeated flag. A flag that may
-/// also be repeated has the type `Vec<CommaList<T>>`.
+/// The items in one setting value. Without this alias, clap would treat the `Vec` as a repeated flag. A flag that may also be
+/// repeated has the type `Vec<CommaList<T>>`.
 pub type CommaList<T> = Vec<T>;
 
 /// Returns the items of a list.

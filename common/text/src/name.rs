@@ -1,11 +1,11 @@
 //! User-chosen names in output.
 //!
-//! Tenants choose the names of models, engines and sessions, and operators read them. A name must not control a terminal,
-//! forge a line, or reorder the text around it.
+//! Tenants choose model, engine and session names, and operators read them. A name must not control a terminal, forge a line,
+//! or reorder the text around it.
 
 use std::fmt::Write;
 
-/// Whether a character is a command for a terminal, a line break, or a change of the writing direction.
+/// Whether a character is a terminal control code, a line break, or a text direction control.
 pub fn is_unprintable(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202E}' | '\u{2066}'..='\u{2069}')
 }
@@ -37,7 +37,7 @@ pub fn escape_json(json: &str) -> String {
     escaped
 }
 
-/// Returns a name as the value of a label, for `metrics-exporter-prometheus`. Different names have different labels.
+/// Encodes a name as a label value for `metrics-exporter-prometheus`. Different names get different labels.
 pub fn metric_label(name: &str) -> String {
     let label = escape(&name.replace('\\', r"\\"));
     // The exporter takes a single backslash for the start of an existing escape, and would print two labels alike.

@@ -1,6 +1,6 @@
-//! Paths that no shell has expanded: those in settings files, in variables, and in flags of the form `--flag=~/path`.
+//! Paths that no shell has expanded: those in settings files, in variables, and in flags such as `--flag=~/path`.
 //!
-//! A path that exists as it is written is never changed. Any file can therefore be named, and a node that has its data in a
+//! A path that exists as written is never changed. Any file can therefore be named, and a node that has its data in a
 //! directory called `~` keeps that data.
 
 use std::env;

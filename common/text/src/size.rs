@@ -5,8 +5,8 @@
 
 use bytesize::ByteSize;
 
-/// Smallest number that counts as bytes without a unit. Other programs have settings in GiB or MiB, so a smaller number
-/// probably has a missing unit.
+/// Smallest number that counts as bytes without a unit. Other tools have settings in GiB or MiB, so a smaller number probably
+/// has a missing unit.
 const PLAIN_BYTES_MIN: u64 = 1 << 20;
 
 /// Parses a size such as `512MiB`, `3.84 TB` or `0`, and returns bytes.
@@ -27,7 +27,7 @@ pub fn parse(text: &str) -> Result<u64, String> {
 /// The text is not a size.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    // The library drops a fraction of a byte, and 0 turns many limits off.
+    // The library truncates fractional bytes, and 0 disables many limits.
     let number = text.trim_end_matches(['B', 'b', ' ']);
     let is_fraction_of_bytes = number.parse::<f64>().is_ok_and(|number| number.fract() != 0.0);
     match text.parse::<ByteSize>() {

@@ -1,4 +1,4 @@
-//! The base URLs of engines and gateways.
+//! Engine and gateway base URLs.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::address;
 const API_PATHS: [&str; 6] =
     ["/v1", "/v1/chat/completions", "/v1/completions", "/v1/messages", "/v1/models", "/v1/responses"];
 
-/// The URL of an HTTP server without `/v1` and without a final slash, such as `http://10.0.0.7:8000`.
+/// An HTTP server URL without `/v1` or a trailing slash, such as `http://10.0.0.7:8000`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct BaseUrl {
     has_tls: bool,
@@ -33,7 +33,7 @@ impl BaseUrl {
         &self.host
     }
 
-    /// Returns `HOST:PORT`, with the default port of the scheme if the URL has none.
+    /// Returns `HOST:PORT`, with the scheme's default port if the URL has none.
     pub fn address(&self) -> String {
         let default_port = if self.has_tls { 443 } else { 80 };
         format!("{}:{}", self.host, self.port.unwrap_or(default_port))

@@ -1,7 +1,7 @@
-//! The certificates that callers show to this process, so that a node can announce their expiry.
+//! The certificates that callers present to this process, tracked so that a node can warn about their expiry.
 //!
-//! The table has the latest certificate of each owner on each host. A renewed certificate therefore replaces the old one
-//! on its host, and the hosts that still have the old one remain.
+//! The table holds each owner's latest certificate on each host. A renewed certificate therefore replaces the old one on its
+//! host, while hosts that still use the old one stay listed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,30 +18,30 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::peer::expiry_of;
 use crate::{CertificateRole, PeerCertificate, Tls};
 
-/// Largest number of entries (INV-BOUND). It allows sixteen certificates on each of 1,000 hosts.
+/// Maximum number of entries (INV-BOUND). It allows sixteen certificates on each of 1,000 hosts.
 const ENTRIES_MAX: usize = 16_384;
 /// Time for which a certificate without a connection counts as in use. A refused client retries much sooner.
 const UNUSED_LIFETIME: Duration = Duration::from_secs(300);
-/// Longest name of an owner, in characters. It is the limit of a common name in RFC 5280.
+/// Maximum owner name length, in characters. It is the common name limit in RFC 5280.
 const NAME_CHARS_MAX: usize = 64;
 
-/// The owner of a certificate, who stays the same when the certificate is renewed.
+/// A certificate's owner, which stays the same when the certificate is renewed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertificateOwner {
     /// The role in the certificate.
     pub role: CertificateRole,
-    /// The common name in the certificate; empty if it has none. `hearth certs issue` uses the name of the folder.
+    /// The common name in the certificate; empty if it has none. `hearth certs issue` uses the directory name.
     pub name: String,
 }
 
-/// A certificate of the cluster's authority that a caller uses, or tries to use after its expiry.
+/// A certificate from the cluster's CA that a caller uses, or tries to use after its expiry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CallerCertificate {
     /// The owner of the certificate.
     pub owner: CertificateOwner,
     /// The address of the caller; `None` for a caller that uses shared memory.
     pub host: Option<IpAddr>,
-    /// The end of the certificate's validity.
+    /// The certificate's expiry time.
     pub expires_at: SystemTime,
 }
 
@@ -81,14 +81,14 @@ pub(crate) struct RecordingVerifier {
 }
 
 impl Tls {
-    /// Returns the certificates that callers have shown in the last minutes, or use on a connection that
-    /// [`Tls::keep_in_use`] was called for. They include the expired certificates of refused handshakes.
+    /// Returns the certificates that callers have presented in the last few minutes, or use on a connection that
+    /// [`Tls::keep_in_use`] was called for. They include expired certificates from refused handshakes.
     pub fn caller_certificates(&self) -> Vec<CallerCertificate> {
         self.0.callers.lock().list(Instant::now())
     }
 
-    /// Counts the certificate of a connected peer as in use until the result is dropped. Returns `None` if the
-    /// certificate is not recorded.
+    /// Marks a connected peer's certificate as in use until the result is dropped. Returns `None` if the certificate is not
+    /// recorded.
     pub fn keep_in_use(&self, peer: &PeerCertificate) -> Option<CertificateUse> {
         let caller = Caller::of(peer.end_entity(), peer.host())?;
         let connection = Arc::clone(&self.0.callers.lock().0.get(&caller)?.connections);

@@ -1,4 +1,4 @@
-//! Connections that this process opened. They end when the certificate of the node is no longer valid.
+//! Outbound connections. They close when the node's certificate is no longer valid.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -18,17 +18,17 @@ use tokio_rustls::client::TlsStream;
 use crate::refusal::NODE_CERTIFICATE;
 use crate::{CertificateRefusal, CertificateRole, Tls, node_name};
 
-/// A TLS connection to a node. Reads and writes fail with a [`CertificateRefusal`](crate::CertificateRefusal) if either
-/// end refuses the certificate of the other one.
+/// A TLS connection to a node. Reads and writes fail with a [`CertificateRefusal`](crate::CertificateRefusal) if either side
+/// rejects the other's certificate.
 #[derive(Debug)]
 pub struct ClientStream {
     stream: TlsStream<TcpStream>,
     node: NodeCertificate,
-    /// Tasks that end with the connection.
+    /// Tasks that are cancelled when the connection closes.
     pub(crate) tasks: JoinSet<()>,
 }
 
-/// The certificate of a node to which this process is connected.
+/// A connected node's certificate.
 #[derive(Debug)]
 pub struct NodeCertificate {
     tls: Tls,
@@ -50,10 +50,10 @@ impl ClientStream {
 }
 
 impl Tls {
-    /// Returns the certificate of the peer at `address`, after the handshake of a connection that this process has opened.
+    /// Returns the certificate of the peer at `address`, after the handshake on an outbound connection.
     ///
     /// # Errors
-    /// The certificate lacks the role of a node. The handshake verifies only the authority and the DNS name.
+    /// The certificate does not have the node role. The handshake verifies only the CA and the DNS name.
     pub fn node_certificate(
         &self,
         connection: &CommonState,
@@ -72,10 +72,10 @@ impl Tls {
 }
 
 impl NodeCertificate {
-    /// Verifies the certificate against the current files, unless that was done in the last seconds.
+    /// Verifies the certificate against the current files, unless that was done in the last few seconds.
     ///
     /// # Errors
-    /// The certificate has expired, or its authority was removed from `ca.crt`. The caller closes the connection.
+    /// The certificate has expired, or its CA was removed from `ca.crt`. The caller closes the connection.
     pub fn verify(&mut self) -> io::Result<()> {
         // Every read and write of the stream calls this method, and a verification is expensive.
         if self.verified_at.elapsed() < FILE_CHECK_INTERVAL {

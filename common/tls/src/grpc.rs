@@ -18,7 +18,7 @@ const EXPIRY_REMINDER_INTERVAL: Duration = Duration::from_secs(300);
 /// Longest time for a handshake that only shows the certificate.
 const EXTRA_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If set, creates all gRPC connections of the process, those of nodes and those of clients.
+/// If set, creates every gRPC connection in the process, for both nodes and clients.
 #[cfg(feature = "sim")]
 pub static SIMULATED_CONNECT: std::sync::OnceLock<fn(&Endpoint) -> Channel> = std::sync::OnceLock::new();
 
@@ -92,11 +92,11 @@ async fn handshake(tls: &Tls, stream: TcpStream) -> io::Result<ClientStream> {
     Ok(stream)
 }
 
-/// Shows the certificate of this process to a connected node in an extra handshake, whenever it has changed. Never returns.
+/// Presents this process's certificate to a connected node in an extra handshake whenever it changes. Never returns.
 ///
-/// An open connection keeps the certificate of its handshake, so the node would otherwise announce the expiry of a
-/// certificate that was renewed long ago. A certificate that expires soon is shown regularly, because another process on
-/// this host may have shown a renewed copy, which ends the announcement.
+/// An open connection keeps the certificate from its handshake, so the node would otherwise warn about a certificate that was
+/// renewed long ago. A certificate that expires soon is presented periodically, because another process on this host may have
+/// presented a renewed copy, which clears the warning.
 async fn show_current_certificate(tls: Tls, node: SocketAddr, mut changes: watch::Receiver<()>) {
     let mut is_due = false;
     loop {

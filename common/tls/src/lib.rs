@@ -1,14 +1,14 @@
-//! TLS identities of a cluster: reads the certificates of a process, and verifies those of its peers.
+//! Cluster TLS identities: loads a process's certificates and verifies its peers' certificates.
 //!
-//! Every node and client has a certificate that is signed by the cluster's own certificate authority. No other
-//! authority is trusted. A node's certificate contains the DNS name [`NODE_DNS_NAME`], whatever the address of the
-//! node, so that the owner of a client certificate cannot impersonate a node. A URI in the certificate names the role of
-//! its owner. A certificate without a role is refused.
+//! Every node and client has a certificate that is signed by the cluster's own certificate authority (CA). No other CA is
+//! trusted. A node's certificate contains the DNS name [`NODE_DNS_NAME`], whatever the node's address, so that the owner of a
+//! client certificate cannot impersonate a node. A URI in the certificate names its owner's role. A certificate without a
+//! role is refused.
 //!
-//! - [`Tls`] holds the certificates of the process and performs handshakes. It follows changes of their files.
-//! - [`CertificateRole`] is what the owner of a certificate may do.
-//! - [`PeerCertificate`] is the certificate of a connected peer, which may expire while the connection is in use.
-//! - [`CallerCertificate`] is a certificate that a caller has shown recently, whose expiry a node announces.
+//! - [`Tls`] holds the process's certificates and performs handshakes. It reloads the files when they change.
+//! - [`CertificateRole`] is what a certificate's owner may do.
+//! - [`PeerCertificate`] is a connected peer's certificate, which may expire while the connection is in use.
+//! - [`CallerCertificate`] is a certificate that a caller has presented recently, whose expiry a node warns about.
 //! - [`ClientStream`] is a connection to a node, whose certificate may expire too.
 //! - [`CertificateRefusal`] explains why a connection was refused or closed.
 //! - [`TlsError`] names the file that cannot be used, and what is wrong with it.
@@ -63,10 +63,10 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
-/// The DNS name in the certificates of all nodes.
+/// The DNS name in every node certificate.
 pub const NODE_DNS_NAME: &str = "hearth";
 
-/// Environment variable with the folder of the certificates, for nodes and clients.
+/// Environment variable that names the certificate directory, for nodes and clients.
 pub const TLS_DIR_VARIABLE: &str = "HEARTH_TLS_DIR";
 
 /// Remaining validity below which a certificate is reported. It is the time that an operator has to replace it.
@@ -78,17 +78,17 @@ const KEY_FILE: &str = "tls.key";
 /// Number of consecutive checks that find the certificate files unreadable before the failure is logged. A single check
 /// may fail because the files are just being replaced.
 const UNREADABLE_CHECKS_MAX: u32 = 2;
-/// Name of HTTP/2 among the application protocols of a TLS handshake (ALPN). gRPC clients require it.
+/// The ALPN protocol name for HTTP/2. gRPC clients require it.
 const HTTP2_PROTOCOL: &[u8] = b"h2";
-/// Name of HTTP/1.1 among the application protocols of a TLS handshake.
+/// The ALPN protocol name for HTTP/1.1.
 const HTTP1_PROTOCOL: &[u8] = b"http/1.1";
 
 /// A TLS connection that this process accepted.
 pub type ServerStream = server::TlsStream<TcpStream>;
 
-/// The certificates of one process. Clones share them.
+/// A process's certificates. Clones share them.
 ///
-/// Handshakes use the current contents of the files, so renewed certificates need no restart.
+/// Handshakes use the current file contents, so renewed certificates need no restart.
 #[derive(Clone)]
 pub struct Tls(Arc<SharedTls>);
 
@@ -120,7 +120,7 @@ struct CertificateFiles {
 /// The role, certificates and TLS configurations that are built from the certificate files.
 struct TlsIdentity {
     role: CertificateRole,
-    /// The certificate of this process, followed by those of intermediate authorities.
+    /// This process's certificate, followed by any intermediate CA certificates.
     own_chain: Vec<CertificateDer<'static>>,
     authority_expires_at: SystemTime,
     client: TlsConnector,
@@ -167,11 +167,11 @@ pub enum TlsError {
 }
 
 impl Tls {
-    /// Reads the PEM files `ca.crt`, `tls.crt` and `tls.key` from a folder.
+    /// Reads the PEM files `ca.crt`, `tls.crt` and `tls.key` from a directory.
     ///
     /// # Errors
-    /// [`TlsError`], which names the file. A certificate that has expired is no error, because its file may be renewed:
-    /// see [`Tls::problem`].
+    /// [`TlsError`], which names the file. An expired certificate is not an error, because its file may be renewed: see
+    /// [`Tls::problem`].
     pub fn read(dir: &Path) -> Result<Self, TlsError> {
         let files = CertificateFiles::read(dir)?;
         let identity = TlsIdentity::new(dir, &files)?;
@@ -190,8 +190,8 @@ impl Tls {
     /// Reloads the certificates if their files have changed, and logs the change. Unreadable and invalid files are
     /// logged once, and the previous certificates stay in use.
     ///
-    /// Each handshake calls this method, and so does each connection to a node while it is in use. A process that can
-    /// be idle for long also calls it regularly.
+    /// Each handshake calls this method, and so does each connection to a node while it is in use. A process that can be idle
+    /// for a long time also calls it periodically.
     pub fn refresh(&self) {
         // Another thread is already checking the files.
         let Some(mut last) = self.0.files.try_lock() else { return };
@@ -249,24 +249,22 @@ impl Tls {
         self.0.changes.subscribe()
     }
 
-    /// Returns the role in the certificate of this process.
+    /// Returns the role in this process's certificate.
     pub fn role(&self) -> CertificateRole {
         self.current().role.clone()
     }
 
-    /// Returns when the certificate of this process expires.
+    /// Returns when this process's certificate expires.
     pub fn expires_at(&self) -> SystemTime {
         expiry_of(&self.current().own_chain[0])
     }
 
-    /// Returns when the authority that has signed the certificate of this process expires, or an intermediate authority
-    /// if that is earlier.
+    /// Returns when the CA that signed this process's certificate expires, or an intermediate CA's expiry if that is earlier.
     pub fn authority_expires_at(&self) -> SystemTime {
         self.current().authority_expires_at
     }
 
-    /// Returns why nodes would refuse the certificate of this process, with its path and the fix; `None` if it is
-    /// valid.
+    /// Returns why nodes would refuse this process's certificate, with its path and the fix; `None` if it is valid.
     pub fn problem(&self) -> Option<String> {
         let problem = self.own_problem()?;
         Some(format!("{}: the certificate {problem}", self.0.dir.join(CERTIFICATE_FILE).display()))
@@ -282,10 +280,10 @@ impl Tls {
     /// Performs the TLS handshake with a node.
     ///
     /// # Errors
-    /// The connection fails, or the peer has no valid certificate of a node of this cluster.
+    /// The connection fails, or the peer has no valid node certificate for this cluster.
     ///
-    /// The call succeeds even if the node refuses the certificate of this process. In TLS 1.3 that refusal arrives after
-    /// the handshake, so the first read of the stream reports it.
+    /// The call succeeds even if the node refuses this process's certificate. In TLS 1.3 that refusal arrives after the
+    /// handshake, so the first read from the stream reports it.
     ///
     /// *Cancel safety*: dropping the future closes the connection.
     pub async fn connect(&self, stream: TcpStream) -> io::Result<ClientStream> {
@@ -299,8 +297,8 @@ impl Tls {
         Ok(ClientStream::new(stream, node))
     }
 
-    /// Returns the client's end of a TLS connection, whose bytes the caller carries over any stream. After the handshake,
-    /// the caller must call [`Tls::node_certificate`].
+    /// Returns the client side of a TLS connection, whose bytes the caller carries over any stream. After the handshake, the
+    /// caller must call [`Tls::node_certificate`].
     ///
     /// # Errors
     /// The system provides no random numbers.
@@ -311,9 +309,8 @@ impl Tls {
         Ok(connection.into())
     }
 
-    /// Returns the node's end of a TLS connection, whose bytes the caller carries over any stream. Its handshake succeeds
-    /// only with a client that has a valid certificate of this cluster. `client` is the address of that client, if it
-    /// has one.
+    /// Returns the server side of a TLS connection, whose bytes the caller carries over any stream. Its handshake succeeds
+    /// only with a client that has a valid certificate for this cluster. `client` is that client's address, if it has one.
     ///
     /// # Errors
     /// The TLS library refuses its configuration.
@@ -327,7 +324,7 @@ impl Tls {
     /// Performs the TLS handshake with a peer that may have no certificate.
     ///
     /// # Errors
-    /// The connection fails, or the peer shows a certificate that is not valid in this cluster. A refused certificate is
+    /// The connection fails, or the peer presents a certificate that is not valid in this cluster. A refused certificate is
     /// also logged.
     ///
     /// *Cancel safety*: dropping the future closes the connection.
@@ -381,7 +378,7 @@ impl CertificateFiles {
 }
 
 impl TlsIdentity {
-    /// Builds the identity from the files of the folder `dir`, which errors name.
+    /// Builds the identity from the certificate files in `dir`. Errors name that directory.
     fn new(dir: &Path, files: &CertificateFiles) -> Result<Self, TlsError> {
         let parsed = ParsedFiles::parse(dir, files)?;
         let role = CertificateRole::from_certificate(&parsed.own_chain[0])
@@ -417,8 +414,8 @@ impl TlsIdentity {
         })
     }
 
-    /// Verifies a client's chain of certificates against the authorities of this identity. Returns the problem and the
-    /// fix, or `None` if the chain is valid.
+    /// Verifies a client's certificate chain against this identity's CAs. Returns the problem and the fix, or `None` if the
+    /// chain is valid.
     fn client_problem(&self, chain: &[CertificateDer<'_>]) -> Option<&'static str> {
         match self.client_verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
             Ok(_) => None,

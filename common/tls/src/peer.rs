@@ -1,4 +1,4 @@
-//! The certificate that the peer of a connection has shown.
+//! The certificate that a peer has presented.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
@@ -14,7 +14,7 @@ use crate::{CertificateRefusal, CertificateRole, RoleError, ServerStream, Tls};
 /// Longest time until a certificate is verified again. It is verified earlier when it expires or the files change.
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// The certificate of a connected peer, which was verified in the handshake.
+/// A connected peer's certificate, verified during the handshake.
 #[derive(Debug, Clone)]
 pub struct PeerCertificate {
     role: Result<CertificateRole, RoleError>,
@@ -24,13 +24,13 @@ pub struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// Returns the certificate of the peer of a connection; `None` if it showed none.
+    /// Returns the peer's certificate; `None` if it presented none.
     pub fn from_stream(stream: &ServerStream) -> Option<Self> {
         let (socket, connection) = stream.get_ref();
         Self::from_connection(connection, socket.peer_addr().ok())
     }
 
-    /// Returns the certificate that the peer at `address` has shown in a finished handshake; `None` if it showed none.
+    /// Returns the certificate that the peer at `address` presented in a completed handshake; `None` if it presented none.
     pub fn from_connection(connection: &CommonState, address: Option<SocketAddr>) -> Option<Self> {
         let chain = connection.peer_certificates()?;
         let end_entity = chain.first()?;
@@ -42,7 +42,7 @@ impl PeerCertificate {
         })
     }
 
-    /// Returns the role of the peer.
+    /// Returns the peer's role.
     ///
     /// # Errors
     /// [`RoleError`]: the peer has no permissions.
@@ -58,7 +58,7 @@ impl PeerCertificate {
         self.address.map(|address| address.ip())
     }
 
-    /// Identifies the peer for a log, by the URIs, the subject and the serial number of its certificate.
+    /// Identifies the peer in logs by its certificate's URIs, subject and serial number.
     pub fn identity(&self) -> String {
         let Ok((_, certificate)) = X509Certificate::from_der(&self.chain[0]) else {
             return "an unreadable certificate".to_owned();
@@ -69,10 +69,10 @@ impl PeerCertificate {
 }
 
 impl Tls {
-    /// Waits until the certificate of a connected peer is no longer valid: it has expired, or its authority was removed
-    /// from `ca.crt`. Logs the reason, and returns it. The caller then closes the connection.
+    /// Waits until a connected peer's certificate is no longer valid: it has expired, or its CA was removed from `ca.crt`.
+    /// Logs the reason, and returns it. The caller then closes the connection.
     ///
-    /// This method reads no files. It notices a changed `ca.crt` only after a call of [`Tls::refresh`].
+    /// This method reads no files. It notices a changed `ca.crt` only after a call to [`Tls::refresh`].
     pub async fn until_rejected(&self, peer: &PeerCertificate) -> CertificateRefusal {
         let mut changes = self.changes();
         let problem = loop {
@@ -93,8 +93,8 @@ impl Tls {
     }
 }
 
-/// Returns when the first of the authorities above the certificate `chain[0]` expires: the intermediate ones in `chain`,
-/// and its issuer among `roots`. The latest of the `roots` counts if several of them, or none, have the issuer's name.
+/// Returns the earliest expiry among the CAs above `chain[0]`: the intermediates in `chain`, and its issuer in `roots`. If
+/// several `roots`, or none, have the issuer's name, the one that expires last counts.
 pub(crate) fn authority_expiry(chain: &[CertificateDer<'_>], roots: &[CertificateDer<'_>]) -> SystemTime {
     let issuers = roots.iter().filter(|root| chain.iter().any(|certificate| is_issuer(root, certificate)));
     let root_expiry = issuers.map(expiry_of).max().or_else(|| roots.iter().map(expiry_of).max());

@@ -1,4 +1,4 @@
-//! Explanations of refused certificates, each with its fix, and the warnings about them.
+//! Explanations, fixes and warnings for rejected certificates.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -19,7 +19,7 @@ const UNUSABLE: &str = "cannot be used; issue one as docs/operations/security.md
 
 /// Why two processes refuse each other's certificates, with the fix.
 ///
-/// It contains no text of the peer, so the number of different values is small.
+/// It contains no text from the peer, so the number of different values is small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{subject} {problem}")]
 pub struct CertificateRefusal {
@@ -28,7 +28,7 @@ pub struct CertificateRefusal {
 }
 
 impl CertificateRefusal {
-    /// Returns the refusal among the causes of an error, if there is one.
+    /// Returns the refusal in an error's source chain, if there is one.
     pub fn find(error: &(dyn Error + 'static)) -> Option<Self> {
         let mut cause = error;
         loop {
@@ -62,14 +62,14 @@ impl RefusalWarnings {
 }
 
 impl Tls {
-    /// Replaces the error of a connection to a node by a [`CertificateRefusal`] if a certificate is its cause.
+    /// Replaces a node connection error with a [`CertificateRefusal`] if a certificate caused it.
     ///
     /// In TLS 1.3, a client learns that its certificate is refused only when it reads after the handshake.
     pub fn explain_error(&self, node: Option<SocketAddr>, error: io::Error) -> io::Error {
         self.report(NODE_CERTIFICATE, node, error)
     }
 
-    /// Replaces the error of a client's handshake by a [`CertificateRefusal`] if a certificate is its cause, and logs it.
+    /// Replaces a client's handshake error with a [`CertificateRefusal`] if a certificate caused it, and logs the refusal.
     pub fn explain_accept_error(&self, client: Option<SocketAddr>, error: io::Error) -> io::Error {
         self.report(CLIENT_CERTIFICATE, client, error)
     }

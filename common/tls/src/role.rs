@@ -5,10 +5,10 @@ use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Prefix of the URI in a tenant's certificate. The name of the namespace follows it.
+/// URI prefix in a tenant's certificate. The namespace name follows it.
 pub const TENANT_URI_PREFIX: &str = "hearth://namespace/";
 
-/// Prefix of the URI in the certificate of a tenant's gateway or router. The name of the namespace follows it.
+/// URI prefix in the certificate for a tenant's gateway or router. The namespace name follows it.
 const TENANT_ROUTER_URI_PREFIX: &str = "hearth://router/";
 const NODE_URI: &str = "hearth://node";
 const OPERATOR_URI: &str = "hearth://operator";
@@ -17,12 +17,12 @@ const READER_URI: &str = "hearth://reader";
 /// Prefix of all URIs that Hearth interprets.
 const URI_SCHEME: &str = "hearth:";
 
-/// The role of a certificate's owner.
+/// A certificate owner's role.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CertificateRole {
     /// A node of the cluster (`hearth://node`).
     Node,
-    /// A person or program that operates the cluster (`hearth://operator`).
+    /// A person or tool that operates the cluster (`hearth://operator`).
     Operator,
     /// A gateway or a request router (`hearth://router`). It reads the status, looks up, places and reports requests, and
     /// passes on their hints, all in the default namespace. It has no access to blocks.
@@ -98,8 +98,8 @@ impl CertificateRole {
         }
     }
 
-    /// Returns the namespace that the certificate names, which may be the default one. Its owner may read only the usage
-    /// and the findings of that namespace.
+    /// Returns the namespace that the certificate names, which may be the default one. Its owner may read only that
+    /// namespace's usage and findings.
     pub fn namespace(&self) -> Option<&str> {
         match self {
             Self::Tenant(name) | Self::TenantRouter(name) => Some(name),
@@ -107,8 +107,7 @@ impl CertificateRole {
         }
     }
 
-    /// Returns the name of the namespace to which the owner is confined. `None` for the other roles, and for the default
-    /// namespace.
+    /// Returns the namespace to which the owner is confined. `None` for the other roles, and for the default namespace.
     pub fn tenant(&self) -> Option<&str> {
         self.namespace().filter(|name| *name != NamespaceId::DEFAULT_NAME)
     }
@@ -122,7 +121,7 @@ impl CertificateRole {
         }
     }
 
-    /// The name of the role in messages.
+    /// The role's name in messages.
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Node => "node",
@@ -134,7 +133,7 @@ impl CertificateRole {
     }
 }
 
-/// Whether a URI begins with [`URI_SCHEME`], in upper or lower case.
+/// Whether a URI starts with [`URI_SCHEME`], in upper or lower case.
 fn has_hearth_scheme(uri: &str) -> bool {
     uri.get(..URI_SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(URI_SCHEME))
 }

@@ -1,4 +1,4 @@
-//! Copy and crc32 for processors with carry-less multiplication, in vectors of 32 or 16 bytes.
+//! Copy and crc32 for processors with carry-less multiplication, using 32-byte or 16-byte vectors.
 
 use std::hint::black_box;
 
@@ -105,8 +105,8 @@ macro_rules! copy {
             step: &[u8; STEP_BYTES],
         ) -> [Lane; LANES] {
             let Some(mut remainders) = remainders else {
-                // The checksum of the preceding bytes is added to the first four bytes. A crc32 begins and ends with
-                // all bits inverted.
+                // The checksum of the preceding bytes is added to the first four bytes. A crc32 starts and ends with all bits
+                // inverted.
                 let mut first = *step;
                 for (byte, crc32_byte) in first.iter_mut().zip((!crc32).to_le_bytes()) {
                     *byte ^= crc32_byte;
@@ -224,7 +224,7 @@ pub(super) mod narrow {
     type Lane = __m128i;
     const LANES: usize = 8;
 
-    // AVX2 is not necessary for vectors of 16 bytes, but its encoding of these instructions needs fewer register moves.
+    // AVX2 is not necessary for 16-byte vectors, but its encoding of these instructions needs fewer register moves.
     copy!("avx2", "pclmulqdq");
 
     #[inline]

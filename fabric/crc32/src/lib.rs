@@ -1,11 +1,11 @@
 //! Copies bytes and computes their crc32 in one pass, so that a block in shared memory is read once instead of twice.
 //!
-//! The checksum is that of [`crc32fast`], by the same method: carry-less multiplication folds the data that was read,
-//! and the next data is added. Each iteration folds 128 bytes while it copies them. The checksum therefore costs no
-//! time if the copy is limited by memory bandwidth. Processors without carry-less multiplication copy and checksum one
-//! piece after the other.
+//! The checksum matches [`crc32fast`] and uses the same method: carry-less multiplication folds the data that was read, and
+//! the next data is added. Each iteration folds 128 bytes while it copies them. The checksum therefore costs no time if the
+//! copy is limited by memory bandwidth. Processors without carry-less multiplication copy and checksum one piece after the
+//! other.
 //!
-//! This is a crate of its own, so that the dev profile can optimise it without the rest of the fabric.
+//! This is a separate crate, so that the dev profile can optimise it without the rest of the fabric.
 //!
 //! *Source*: "Fast CRC Computation for Generic Polynomials Using PCLMULQDQ Instruction", Intel, 2009.
 #![allow(unsafe_code)] // Calls functions that need certain processor features.
@@ -14,13 +14,14 @@
 /// caches.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Length from which a copy bypasses the caches. It ends with a fence, which takes longer than a shorter copy saves.
+/// Minimum length at which a copy bypasses the caches. Such a copy ends with a fence, which costs more than a shorter copy
+/// would save.
 const BYPASS_BYTES_MIN: usize = 4 << 10;
 
 /// Copies `from` to `to`, which has the same length, and returns the checksum `crc32` extended by the copied bytes. Pass
 /// zero as `crc32` for the first bytes of a block.
 ///
-/// The copy may be in no cache afterwards. Its next reader is usually a GPU, a NIC or a drive.
+/// The copy may not be in any CPU cache afterwards. Its next reader is usually a GPU, a NIC or a drive.
 pub fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     assert_eq!(to.len(), from.len(), "the source and the destination of a copy have the same length");
     if to.len() < BYPASS_BYTES_MIN {
@@ -37,8 +38,8 @@ pub fn copy(crc32: u32, to: &mut [u8], from: &[u8]) -> u32 {
     copy_by_pieces(crc32, to, from)
 }
 
-/// Returns the checksum `crc32` extended by `bytes`. Pass zero as `crc32` for the first bytes of a block. Where possible
-/// the bytes are prefetched, because they may be in no cache.
+/// Returns the checksum `crc32` extended by `bytes`. Pass zero as `crc32` for the first bytes of a block. Where possible the
+/// bytes are prefetched, because they may not be in any CPU cache.
 pub fn checksum(crc32: u32, bytes: &[u8]) -> u32 {
     #[cfg(target_arch = "x86_64")]
     if folding::wide::is_supported() {

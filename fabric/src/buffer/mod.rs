@@ -26,9 +26,9 @@ const RDMA_REQUEST_DIVISOR: usize = 4;
 
 /// Buffer that a block is received into.
 ///
-/// It has memory of its own, or it refers to memory of an engine or of a GPU. A buffer [in place](BlockBuf::in_place)
-/// has none: the block is read in the node's memory if the node is on this host, and otherwise received into memory
-/// that is allocated for it.
+/// It either owns its memory, or refers to engine or GPU memory. An [in-place](BlockBuf::in_place) buffer has no memory: the
+/// block is read in the node's memory if the node is on this host, and otherwise received into memory that is allocated for
+/// it.
 ///
 /// A buffer can be reused. Its memory is not cleared in between.
 #[derive(Clone, Default)]
@@ -47,7 +47,7 @@ pub struct BlockBuf {
     /// RDMA writes the block into staging memory, even if it could write into the GPU.
     avoids_gpudirect: bool,
     gpu_path: Option<GpuPath>,
-    /// The memory into which a node's RDMA device writes the block, from its reservation to the node's answer.
+    /// The memory into which a node's RDMA device writes the block, held from its reservation until the node responds.
     transit: NotCloned<TransitSlot>,
     /// Destination in an engine's memory, if the block is copied there.
     engine: Option<HostWriter>,
@@ -78,8 +78,8 @@ impl BlockBuf {
     /// the block in the node's memory, and nothing is copied. For any other node, the buffer allocates memory when the
     /// block arrives.
     ///
-    /// A node on this host leases the block until the buffer is cleared, reused or dropped. The lease ends earlier when
-    /// the connection ends, or half a minute after the deadline of the get: see [`BlockBuf::is_current`].
+    /// A node on this host leases the block until the buffer is cleared, reused or dropped. The lease ends earlier when the
+    /// connection closes, or half a minute after the get's deadline: see [`BlockBuf::is_current`].
     pub fn in_place() -> Self {
         Self { in_place_len_max: Some(ANY_LEN), ..Self::default() }
     }
@@ -87,8 +87,8 @@ impl BlockBuf {
     /// Limits the blocks that a buffer from [`BlockBuf::in_place`] accepts to `len` bytes. Other buffers are returned
     /// unchanged.
     ///
-    /// Set the limit if it is known, because the RDMA device of a remote node can write a block only into memory that was
-    /// reserved ahead.
+    /// Set the limit if it is known, because a remote node's RDMA device can write a block only into memory that was reserved
+    /// in advance.
     pub fn with_len_max(mut self, len: usize) -> Self {
         if self.is_in_place() {
             self.in_place_len_max = Some(len.min(BLOCK_BYTES_MAX) as u32);
@@ -98,8 +98,8 @@ impl BlockBuf {
 
     /// Creates a buffer that receives its block into the engine's memory `buf`, on the host or on a GPU.
     ///
-    /// Clones of the buffer share that memory. Once a clone has written to memory of the host, older buffers may no
-    /// longer write there, so that a late block cannot overwrite the result of a retry.
+    /// Clones share that memory. Once a clone has written to host memory, older buffers may no longer write there, so that a
+    /// late block cannot overwrite a retry's result.
     pub fn of_engine(buf: &EngineBuf) -> Self {
         match buf.memory() {
             EngineMemory::Host(host_memory) => {
@@ -116,9 +116,8 @@ impl BlockBuf {
         self
     }
 
-    /// Creates an empty buffer that receives its block where this one would: in place, in an engine's memory or on a GPU.
-    /// A caller needs it to repeat a get that has not returned its buffer. Returns `None` for a buffer that receives into
-    /// memory of its own.
+    /// Creates an empty buffer that receives its block where this one would: in place, in an engine's memory or on a GPU. A
+    /// caller needs it to retry a get that has not returned its buffer. Returns `None` for a buffer that owns its memory.
     pub fn replacement(&self) -> Option<Self> {
         let has_own_destination = !self.is_in_place() && self.engine.is_none() && self.target.is_none();
         if has_own_destination {
@@ -132,7 +131,7 @@ impl BlockBuf {
         })
     }
 
-    /// Returns the bytes of the last received block. They are empty if there is none, or if it is on a GPU or in an
+    /// Returns the last received block's bytes. The slice is empty if there is no block, or if it is on a GPU or in an
     /// engine's memory.
     pub fn as_slice(&self) -> &[u8] {
         match &self.leased {
@@ -144,15 +143,14 @@ impl BlockBuf {
 
     /// Whether the bytes that [`BlockBuf::as_slice`] returned were valid until now.
     ///
-    /// Call this after using the bytes of a buffer made by [`BlockBuf::in_place`]; for other buffers it is always true.
-    /// If it returns false, the lease has expired or the connection has ended, and the caller must discard all results
-    /// from these bytes.
+    /// Call this after using the bytes of a buffer made by [`BlockBuf::in_place`]; for other buffers it is always true. If it
+    /// returns false, the lease has expired or the connection has closed, and the caller must discard all results from these
+    /// bytes.
     pub fn is_current(&self) -> bool {
         self.leased.as_ref().is_none_or(|leased| leased.is_current())
     }
 
-    /// Returns the address of the host memory that a block is received into. It serves only to find the NUMA node of that
-    /// memory.
+    /// Returns the address of the host memory that a block is received into. It is used only to find that memory's NUMA node.
     fn address(&self) -> *const u8 {
         match &self.engine {
             Some(engine) => engine.address(),
@@ -160,7 +158,7 @@ impl BlockBuf {
         }
     }
 
-    /// Returns the length of the received block in bytes.
+    /// Returns the received block's length in bytes.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -170,7 +168,7 @@ impl BlockBuf {
         self.len == 0
     }
 
-    /// Returns the length of the longest block that the buffer can receive, in bytes.
+    /// Returns the largest block size that the buffer can receive, in bytes.
     pub fn capacity(&self) -> usize {
         if let Some(target) = &self.target {
             return target.capacity();
@@ -236,15 +234,14 @@ impl BlockBuf {
         &mut self.transit.0
     }
 
-    /// Returns the bytes of registered memory that a get over RDMA reserves for this buffer's block. The result is zero
-    /// for a buffer that accepts any length, because the node sends such a block as messages.
+    /// Returns the bytes of registered memory that an RDMA get reserves for this buffer's block. The result is zero for a
+    /// buffer that accepts any length, because the node sends such a block as messages.
     pub fn rdma_slot_bytes(&self) -> usize {
         if self.accepts_any_len() { 0 } else { self.capacity() }
     }
 
-    /// Returns the limit for the sum of [`BlockBuf::rdma_slot_bytes`] in one get with buffers like this one. The limit is
-    /// a fraction of the registered memory, so that several gets can be in flight at a time. A get of a single block may
-    /// exceed it.
+    /// Returns the limit for the sum of [`BlockBuf::rdma_slot_bytes`] in one get with buffers like this one. The limit is a
+    /// fraction of the registered memory, so that several gets can be in flight at a time. A single-block get may exceed it.
     pub fn rdma_request_bytes_max(&self) -> usize {
         let registered_bytes = match self.gpu() {
             Some(gpu) => gpu.remote_ring().pool.len(),
@@ -267,8 +264,8 @@ impl BlockBuf {
         self.avoids_gpudirect
     }
 
-    /// Returns the path on which the last block has reached the GPU, also if the block then failed its checksum. Returns
-    /// `None` if no block was passed to a GPU.
+    /// Returns the path by which the last block reached the GPU, even if the block then failed its checksum. Returns `None`
+    /// if no block was passed to a GPU.
     pub fn gpu_path(&self) -> Option<GpuPath> {
         self.gpu_path
     }
@@ -277,7 +274,7 @@ impl BlockBuf {
         self.gpu_path = Some(path);
     }
 
-    /// Whether the block may be read in the node's memory.
+    /// Whether this is an in-place buffer, which may read its block directly in the node's memory.
     pub fn is_in_place(&self) -> bool {
         self.in_place_len_max.is_some()
     }
@@ -321,8 +318,8 @@ impl LeasedBytes {
 }
 
 impl Locality {
-    /// Returns the location of a buffer's memory in the host. If the memory was never touched, this is where the system
-    /// would allocate it. For a buffer on a GPU, it is the location of the GPU.
+    /// Returns where a buffer's memory is located in the host. For untouched memory, this is where the system would allocate
+    /// it. For a GPU buffer, it is the GPU's location.
     pub fn of_buffer(buffer: &BlockBuf) -> Self {
         match buffer.gpu() {
             Some(gpu) => gpu.locality(),

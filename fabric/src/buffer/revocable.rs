@@ -1,4 +1,4 @@
-//! Memory of an engine that blocks are received into until the engine takes it back.
+//! Engine memory that receives blocks until the engine revokes it.
 #![allow(unsafe_code)] // Writes to memory that an engine owns.
 
 use std::ops::Range;
@@ -11,12 +11,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::gpu::{Gpu, GpuError, GpuTarget, ScatterList};
 
-/// Memory of an engine for one block, in one or more pieces, on the host or on a GPU. [`BlockBuf::of_engine`] creates
-/// buffers that receive into it.
+/// Engine memory for one block, in one or more pieces, on the host or on a GPU. [`BlockBuf::of_engine`] creates buffers that
+/// receive into it.
 ///
-/// *Invariants* (INV-FENCE): after [`EngineBuf::revoke`], and after this was dropped, nothing is written there,
-/// whatever still arrives. If several buffers share memory of the host, each may write only until a newer one has
-/// written.
+/// *Invariants* (INV-FENCE): after [`EngineBuf::revoke`], and after this was dropped, nothing is written there, even if data
+/// still arrives. If several buffers share host memory, each may write only until a newer one has written.
 ///
 /// [`BlockBuf::of_engine`]: crate::BlockBuf::of_engine
 pub struct EngineBuf(EngineMemory);
@@ -44,7 +43,7 @@ pub(crate) struct EngineHostMemory {
 struct WriteState {
     /// Empty after the engine has revoked the memory.
     pieces: Vec<NonNull<[u8]>>,
-    /// Number of the buffer that wrote last. Buffers with lower numbers may no longer write.
+    /// Sequence number of the buffer that wrote last. Buffers with lower numbers may no longer write.
     latest_writer: u64,
 }
 
@@ -54,7 +53,7 @@ unsafe impl Send for EngineHostMemory {}
 unsafe impl Sync for EngineHostMemory {}
 
 impl EngineBuf {
-    /// Wraps the host memory into which an engine wants one block. The bytes of the block fill `pieces` in their order.
+    /// Wraps the engine's host memory for one block. The block's bytes fill `pieces` in order.
     ///
     /// # Safety
     /// Each piece is valid for reads and writes, and nothing else accesses it, until [`EngineBuf::revoke`] has returned
@@ -74,11 +73,11 @@ impl EngineBuf {
         Self(EngineMemory::Host(Arc::new(host_memory)))
     }
 
-    /// Wraps the GPU memory into which an engine wants one block. Work that the engine submitted for this memory must be
+    /// Wraps the engine's GPU memory for one block. Work that the engine submitted for this memory must be
     /// [complete](Gpu::wait_for_engine).
     ///
     /// # Errors
-    /// Those of [`Gpu::check`].
+    /// As for [`Gpu::check`].
     pub fn on_gpu(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
         let target = GpuTarget::new(gpu, scatter_list)?;
         Ok(Self(EngineMemory::Gpu(target)))
@@ -88,8 +87,8 @@ impl EngineBuf {
         &self.0
     }
 
-    /// Takes the memory back for the engine: no buffer writes there after this call. The call blocks until the copies in
-    /// flight have ended, but does not wait for any node.
+    /// Returns the memory to the engine: no buffer writes there after this call. The call blocks until the copies in flight
+    /// have completed, but does not wait for any node.
     pub fn revoke(&self) {
         match &self.0 {
             EngineMemory::Host(host_memory) => {
@@ -130,8 +129,8 @@ impl Clone for HostWriter {
 }
 
 impl HostWriter {
-    /// Creates a writer with a higher number than all earlier writers of this memory. Its first write ends their
-    /// permission.
+    /// Creates a writer with a higher number than all earlier writers to this memory. Its first write revokes their write
+    /// access.
     pub(crate) fn new(host_memory: &Arc<EngineHostMemory>) -> Self {
         let earlier_writers = host_memory.writer_count.fetch_add(1, Ordering::Relaxed);
         Self { host_memory: Arc::clone(host_memory), number: earlier_writers + 1 }
@@ -172,7 +171,7 @@ impl HostWriter {
     }
 }
 
-/// The parts of an engine's pieces that lie in a range of its memory, in their order.
+/// The parts of an engine's pieces that lie within a byte range, in order.
 struct PiecesOfRange<'a> {
     /// The remaining pieces, borrowed from the locked [`WriteState`].
     pieces: slice::IterMut<'a, NonNull<[u8]>>,

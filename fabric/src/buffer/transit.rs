@@ -12,10 +12,10 @@ pub(crate) enum TransitMemory {
     InRing(RingSlot),
 }
 
-/// Memory for one block of a get over RDMA.
+/// Memory for one block in an RDMA get.
 ///
-/// *Invariants* (INV-FENCE): memory that a node may still write to is not reused. If the slot is dropped before the node
-/// has confirmed its last write, the memory is withheld until the queue pair of the connection was destroyed.
+/// *Invariants* (INV-FENCE): memory that a node may still write to is not reused. If the slot is dropped before the node has
+/// confirmed its last write, the memory is withheld until the connection's queue pair is destroyed.
 pub(crate) struct TransitSlot {
     /// `None` after it was taken out.
     memory: Option<TransitMemory>,

@@ -1,4 +1,4 @@
-//! Accepts connections as long as enough file descriptors remain for the files of the node.
+//! Accepts connections as long as enough file descriptors remain for the node's files.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -8,11 +8,11 @@ use std::time::Duration;
 use hearth_proto::limits::ACCEPT_PAUSE_MS;
 use rustix::process::{Resource, getrlimit};
 
-/// Number of file descriptors that connections of block clients must leave free, if the process limit allows that many.
-/// Without a free descriptor, RocksDB could not write and the node could not read its slabs again after a fault.
+/// Number of file descriptors that block client connections must leave free, if the process limit allows that many. Without a
+/// free descriptor, RocksDB could not write and the node could not reread its slabs after a fault.
 const RESERVED_DESCRIPTORS_MAX: u64 = 512;
 
-/// Refuses the connections of one listener while the process is short of file descriptors.
+/// Refuses a listener's connections while the process is low on file descriptors.
 #[derive(Debug)]
 pub struct AcceptGuard {
     service: &'static str,
@@ -34,10 +34,10 @@ impl AcceptGuard {
         Self { is_essential: true, ..Self::new(service) }
     }
 
-    /// Takes the result of a listener's `accept`, and returns the connection if enough file descriptors remain free.
+    /// Takes a listener's `accept` result, and returns the connection if enough file descriptors remain free.
     ///
-    /// Otherwise the connection is closed. In that case, and after an error, the call returns `None` after a pause, so
-    /// that the caller's loop does not spin. Only the start and the end of a series of failures are logged.
+    /// Otherwise the connection is closed. In that case, and after an error, the call returns `None` after a pause, so that
+    /// the caller's loop does not spin. Only the start and end of each failure streak are logged.
     pub async fn admit<S: AsFd, A>(&self, accepted: io::Result<(S, A)>) -> Option<(S, A)> {
         let error = match accepted {
             Ok((stream, peer)) if self.leaves_reserve(&stream) => {

@@ -1,4 +1,4 @@
-//! Why a connection could not be established, or why it ended.
+//! Why a connection could not be established, or why it closed.
 
 use std::io;
 
@@ -18,7 +18,7 @@ pub enum ConnectError {
     /// This host has no RDMA device, or the device failed.
     #[error("the RDMA device could not establish a connection")]
     NoRdma(#[source] VerbsError),
-    /// The deadline passed before the node had answered.
+    /// The deadline passed before the node responded.
     #[error("the node did not respond by the deadline")]
     DeadlineExceeded,
     /// The node refused the connection.
@@ -42,7 +42,7 @@ pub enum ConnectError {
         /// The connection as the node describes it.
         node_view: String,
     },
-    /// The peer does not follow the protocol, or the connection ended during the handshake.
+    /// The peer does not follow the protocol, or the connection closed during the handshake.
     #[error("the handshake failed")]
     Handshake(#[source] ConnectionError),
 }
@@ -59,7 +59,7 @@ impl Classified for ConnectError {
     }
 }
 
-/// Why a connection ended.
+/// Why a connection closed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The peer closed the connection.
@@ -80,19 +80,19 @@ pub enum ConnectionError {
     /// The peer sent a frame that is not allowed at this point.
     #[error("the peer sent a frame that is not allowed at this point")]
     Unexpected,
-    /// The peer sent an answer that fits no request.
+    /// The peer sent a response that matches no request.
     #[error("the peer sent a response that matches no request")]
     ProtocolViolation(#[from] ProtocolViolation),
-    /// This end refused the peer.
+    /// The local side refused the peer.
     #[error("the peer was refused: {}", .0.reason)]
     Refused(Goodbye),
-    /// The peer ended the connection and gave a reason.
+    /// The peer closed the connection and gave a reason.
     #[error("the peer ended the connection: {}", .0.reason)]
     Goodbye(Goodbye),
 }
 
 impl ConnectionError {
-    /// Returns the status with which a client's open requests complete after this error has ended their connection.
+    /// Returns the status with which a client's open requests complete after this error has closed their connection.
     pub(crate) fn status(&self) -> BlockStatus {
         match self {
             Self::Goodbye(goodbye) => match goodbye.reason {

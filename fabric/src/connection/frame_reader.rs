@@ -1,4 +1,4 @@
-//! Reads frames: headers and bodies through a small buffer, payloads through memory that stays in the near caches.
+//! Reads frames: headers and bodies through a small buffer, payloads through memory that stays in the nearest CPU caches.
 
 use std::io::{self, IoSliceMut};
 use std::iter;
@@ -22,8 +22,8 @@ const _: () = assert!(FRAME_HEADER_BYTES < READ_AHEAD_BYTES);
 /// The reading half of a connection.
 pub(super) struct FrameReader<I> {
     socket: I,
-    /// Bytes `start..end` were read and not yet used. It grows only for the body of the current frame, whose length the
-    /// kind of the frame limits.
+    /// Bytes `start..end` are read but not yet consumed. The buffer grows only for the current frame's body, whose length is
+    /// limited by the frame kind.
     buffer: Vec<u8>,
     start: usize,
     end: usize,
@@ -40,11 +40,11 @@ pub(super) struct FrameReader<I> {
 /// The part of a payload that one system call has read.
 struct CopiedPiece {
     len: usize,
-    /// Checksum of the payload up to the end of this piece; `None` if the destination was revoked.
+    /// Payload checksum through the end of this piece; `None` if the destination was revoked.
     crc32: Option<u32>,
 }
 
-/// Destination of a payload, of exactly its length.
+/// A payload destination with exactly the payload's length.
 pub(super) trait PayloadBuffer {
     /// Calls `write` with the slices of the destination that follow its first `filled` bytes, and returns its result.
     /// Returns `None` if the engine has revoked the destination.
@@ -109,8 +109,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Reads and decodes the header and the body of the next frame. The caller must read or skip the frame's payload
-    /// before the next call. `idle` limits the wait for the first byte of the frame; `None` sets no limit.
+    /// Reads and decodes the next frame's header and body. The caller must read or skip the frame's payload before the next
+    /// call. `idle` limits the wait for the frame's first byte; `None` sets no limit.
     ///
     /// *Cancel safety*: bytes that were read stay in the buffer.
     pub(super) async fn read_frame(
@@ -159,8 +159,7 @@ impl<I: ReadHalf> FrameReader<I> {
         self.end - self.start
     }
 
-    /// Resets the buffer, so that the next read from the socket begins at its front. All buffered bytes must have been
-    /// used.
+    /// Resets the buffer, so that the next socket read starts at its front. All buffered bytes must have been consumed.
     fn clear_buffer(&mut self) {
         debug_assert_eq!(self.buffered_bytes(), 0, "no byte of the stream is lost");
         self.start = 0;
@@ -173,7 +172,7 @@ impl<I: ReadHalf> FrameReader<I> {
         if self.buffered_bytes() == 0 {
             self.clear_buffer();
         }
-        // A frame is decoded from one slice, so its beginning moves to the front if its end would not fit.
+        // A frame is decoded from one slice, so a partial frame moves to the front if the rest would not fit.
         if self.start + len > self.buffer.len() {
             self.buffer.copy_within(self.start..self.end, 0);
             self.end -= self.start;
@@ -220,14 +219,14 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Reads the payload of the current frame into `target`, and returns its crc32. `on_progress` receives the number of
-    /// payload bytes of each read from the socket.
+    /// Reads the current frame's payload into `target`, and returns its crc32. `on_progress` receives the payload byte count
+    /// for each socket read.
     ///
     /// Returns `None` if `deadline` passes during a wait, or if the engine has revoked the target. The caller must then
     /// discard the rest of the payload with [`FrameReader::skip_payload`].
     ///
-    /// Bytes behind the payload that arrive with the same system call go to the buffer, so that the next header needs
-    /// no call of its own.
+    /// Bytes after the payload that arrive with the same system call go to the buffer, so that the next header needs no extra
+    /// call.
     pub(super) async fn read_payload(
         &mut self,
         target: &mut (impl PayloadBuffer + ?Sized),
@@ -272,9 +271,9 @@ impl<I: ReadHalf> FrameReader<I> {
         range
     }
 
-    /// Reads more of the payload from the socket without waiting, and copies it into `target` at the offset `filled`.
-    /// `crc32` is the checksum of the bytes before that offset. Bytes that follow the payload are kept in the buffer for
-    /// the next frame.
+    /// Reads more payload bytes from the socket without waiting, and copies it into `target` at the offset `filled`. `crc32`
+    /// is the checksum of the bytes before that offset. Bytes that follow the payload are kept in the buffer for the next
+    /// frame.
     fn copy_available(
         &mut self,
         crc32: u32,
@@ -283,7 +282,7 @@ impl<I: ReadHalf> FrameReader<I> {
     ) -> io::Result<CopiedPiece> {
         debug_assert_eq!(self.buffered_bytes(), 0, "the read overwrites the buffer");
         let wanted_bytes = self.payload_left.min(COPY_BUFFER_BYTES);
-        // Only bytes behind the end of the payload belong in the buffer for frames.
+        // Only bytes after the payload belong in the frame buffer.
         let is_last_piece = wanted_bytes == self.payload_left;
         let read_ahead_bytes = if is_last_piece { READ_AHEAD_BYTES } else { 0 };
 
@@ -326,8 +325,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Counts `read_bytes`, and yields to the other tasks of this thread after every [`YIELD_BYTES`]. The socket of a
-    /// fast peer always has data, so this task would otherwise delay callers whose deadline has passed.
+    /// Counts `read_bytes`, and yields to the other tasks on this thread after every [`YIELD_BYTES`]. A fast peer's socket
+    /// always has data, so this task would otherwise delay callers whose deadline has passed.
     async fn yield_if_due(&mut self, read_bytes: usize) {
         self.bytes_since_yield += read_bytes;
         if self.bytes_since_yield >= YIELD_BYTES {
@@ -336,8 +335,8 @@ impl<I: ReadHalf> FrameReader<I> {
         }
     }
 
-    /// Returns the time by which the peer must send more of the current payload. It is the earlier of two limits: the
-    /// stall timeout from now, and the deadline for the whole payload, which the first call for a payload sets.
+    /// Returns the time by which the peer must send more of the current payload. It is whichever comes first: the stall
+    /// timeout from now, or the deadline for the whole payload, which the first call for a payload sets.
     fn next_payload_deadline(&mut self) -> Instant {
         let now = Instant::now();
         let payload_time_max = transfer_time_max(self.stall, self.payload_left);

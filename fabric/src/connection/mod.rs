@@ -1,11 +1,11 @@
 //! Connections between clients and nodes: frames over any two byte streams, shared by many requests.
 //!
-//! Each end of a connection has one task that reads and one that writes. Neither waits for the other, so that a peer
-//! that does not read delays only itself.
+//! Each side has one reader task and one writer task. Neither waits for the other, so that a peer that does not read delays
+//! only itself.
 //!
-//! Authentication, session, verification, limits and deadlines are the same for all transports. A transport provides the halves that
-//! carry the bytes ([`ReadHalf`], [`WriteHalf`]), the steps before the handshake ([`transports`]), and in some cases
-//! memory that both ends can access, through which blocks are transferred instead.
+//! Authentication, session, verification, limits and deadlines are the same for all transports. A transport provides the
+//! halves that carry the bytes ([`ReadHalf`], [`WriteHalf`]), the steps before the handshake ([`transports`]), and in some
+//! cases memory that both sides can access, through which blocks are transferred instead.
 
 mod accept;
 mod client;

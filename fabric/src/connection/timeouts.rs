@@ -1,4 +1,4 @@
-//! Timeouts for the peer of a connection.
+//! Peer timeouts for a connection.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use hearth_proto::limits::{
     SLOT_WAIT_MS_MAX, STALL_TIMEOUT, TRANSFER_BYTES_PER_SECOND_MIN,
 };
 
-/// How long a client may send no frame. A client may send nothing while it waits for an answer, so this is as long as the
+/// How long a client may send no frame. A client may send nothing while it waits for a response, so this is as long as the
 /// longest call.
 const CONNECTION_IDLE_MS_MAX: u64 = CALL_DEADLINE_MS_MAX;
 /// Time in which a payload usually arrives. A sender that takes longer may be evicted, because its payload occupies
 /// memory that other connections need.
 const SLOW_RECEIPT_MS: u64 = 1_000;
-/// How long a refused peer may take to read the reason. Closing the socket at once could discard that last frame.
+/// How long a refused peer may take to read the reason. Closing the socket immediately could discard that last frame.
 const LINGER_MS_MAX: u64 = 1_000;
 
 const _: () = {
@@ -27,20 +27,20 @@ const _: () = {
     );
 };
 
-/// Timeouts for the peer of a connection. They apply in addition to the deadlines of requests.
+/// Peer timeouts for a connection. They apply in addition to request deadlines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionTimeouts {
     /// Server: for the handshake of a new connection.
     pub handshake: Duration,
-    /// Timeout of both ends for progress in the middle of reading or writing a frame. A whole frame may take this long
-    /// plus the time that its bytes need at `TRANSFER_BYTES_PER_SECOND_MIN`.
+    /// Client and server: timeout for progress while reading or writing a frame. A whole frame may take this long plus the
+    /// time that its bytes need at `TRANSFER_BYTES_PER_SECOND_MIN`.
     pub stall: Duration,
     /// Server: between two frames.
     pub idle: Duration,
     /// Server: for a free slot, while a put delays the frames behind it.
     pub slot_wait: Duration,
-    /// Server: for the payload of a put. A client that takes longer loses its connection if others need the memory.
-    /// A large put waits this long for the payloads of other connections.
+    /// Server: timeout for receiving a put payload. A client that takes longer loses its connection if others need the
+    /// memory. A large put waits this long for other connections' payloads.
     pub slow_receipt: Duration,
     /// Server: for the requests in progress when it shuts down.
     pub drain: Duration,

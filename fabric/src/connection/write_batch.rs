@@ -1,5 +1,5 @@
-//! Frames that are being written: headers and bodies in one buffer, payloads in their own memory, one system call for
-//! many of them.
+//! A batch of outgoing frames, written with one system call: headers and bodies share one buffer, and payloads stay in their
+//! own memory.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -26,7 +26,7 @@ pub(super) struct WriteBatch<P> {
     heads: Vec<u8>,
     /// The parts that the kernel has not yet taken completely.
     parts: VecDeque<Part<P>>,
-    /// Where the next part's head begins in `heads`.
+    /// Where the next part's head starts in `heads`.
     head_end: usize,
     /// Length of all payloads since the batch was last empty.
     payload_bytes: usize,
@@ -38,7 +38,7 @@ pub(super) struct WriteBatch<P> {
 
 /// Consecutive frames, of which only the last one may have a payload.
 struct Part<P> {
-    /// The range of `heads` with the headers and bodies of these frames.
+    /// The range in `heads` that holds these frames' headers and bodies.
     head: Range<usize>,
     payload: Option<P>,
 }
@@ -103,7 +103,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.append(None, payload_len);
     }
 
-    /// Adds the frames that were just encoded at the end of `heads` to the parts, with the payload of the last one.
+    /// Adds the frames that were just encoded at the end of `heads` to the parts, with the last frame's payload.
     fn append(&mut self, payload: Option<P>, payload_len: usize) {
         let head = self.head_end..self.heads.len();
         self.head_end = head.end;
@@ -167,7 +167,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
     fn write_once(&self, socket: &impl WriteHalf) -> io::Result<usize> {
         let mut slices = [IoSlice::new(&[]); WRITEV_BUFFERS_MAX];
         let mut slice_count = 0;
-        // An earlier call may have written the beginning of the first part.
+        // An earlier call may have partially written the first part.
         let mut bytes_to_skip = self.sent_bytes;
         for part in self.parts.iter().take(WRITEV_PARTS_MAX) {
             for piece in [&self.heads[part.head.clone()], part.payload()] {

@@ -1,11 +1,11 @@
-//! Counters of the work that the direct paths avoid, for all connections of this process.
+//! Process-wide counters for the work that the direct paths avoid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static CPU_BYTES: AtomicU64 = AtomicU64::new(0);
 static REGISTRATIONS: AtomicU64 = AtomicU64::new(0);
 
-/// Totals since the start of this process.
+/// Totals since the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessCounters {
     /// Payload bytes that a CPU has copied or checksummed. One pass that does both counts once.

@@ -1,4 +1,4 @@
-//! Safe wrappers of the libraries of devices, and the bookkeeping of memory that is registered with them.
+//! Safe wrappers for device libraries, and bookkeeping for the memory registered with them.
 
 pub(crate) mod counters;
 pub(crate) mod cuda;

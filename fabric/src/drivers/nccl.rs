@@ -1,4 +1,4 @@
-//! The settings of NCCL that Hearth uses as defaults, from all the places where NCCL reads them.
+//! The NCCL settings that Hearth uses as defaults, from all the places where NCCL reads them.
 //!
 //! *Source*: "Environment Variables" in NCCL's user guide, and its `src/misc/param.cc`.
 
@@ -7,7 +7,7 @@ use std::fs::read;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-/// Returns the value of a setting: that of the environment, or else of the user's file, or else of `/etc/nccl.conf`. Returns
+/// Returns a setting's value from the environment, or else from the user's file, or else from `/etc/nccl.conf`. Returns
 /// `None` if it is missing or empty.
 pub(crate) fn read_setting(name: &str) -> Option<String> {
     static FILES: LazyLock<String> = LazyLock::new(read_files);
@@ -33,7 +33,7 @@ pub(crate) fn parse_number(value: &str) -> Option<i64> {
     Some(sign * i64::from_str_radix(digits, radix).ok()?)
 }
 
-/// Returns the lines of the user's file, followed by those of the system's file.
+/// Returns the lines from the user's file, followed by those from the system file.
 fn read_files() -> String {
     let user_file = match env::var_os("NCCL_CONF_FILE") {
         Some(path) if !path.is_empty() => Some(PathBuf::from(path)),

@@ -1,4 +1,4 @@
-//! Allocation of ranges within memory that is registered with a device once.
+//! A range allocator for memory that is registered with a device once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -36,7 +36,7 @@ impl RangePool {
         Arc::new(Self { len, free, released: Notify::new(), turn: tokio::sync::Mutex::new(()) })
     }
 
-    /// Returns the bytes of the pool that a range of `len` bytes occupies: `len` rounded up to 4 KiB, and at least 4 KiB.
+    /// Returns the pool bytes that a `len`-byte range occupies: `len` rounded up to 4 KiB, and at least 4 KiB.
     pub(crate) fn occupied_bytes(len: usize) -> usize {
         len.max(1).checked_next_multiple_of(SECTOR_BYTES).unwrap_or(usize::MAX)
     }
@@ -57,9 +57,8 @@ impl RangePool {
         Some(PoolRange::new(self, offsets))
     }
 
-    /// Waits until one range of each length in `lens` is free, and allocates all of them at once. A caller holds none of
-    /// the ranges while it waits, so callers cannot deadlock. Returns `None` if the ranges together are longer than the
-    /// pool.
+    /// Waits until a range is free for each length in `lens`, and allocates them all together. A caller holds no ranges while
+    /// it waits, so callers cannot deadlock. Returns `None` if the ranges together are longer than the pool.
     ///
     /// *Cancel safety*: nothing is allocated before the future completes.
     pub(crate) async fn take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
@@ -85,7 +84,7 @@ impl RangePool {
         self.take_all(&[len]).await?.pop()
     }
 
-    /// Allocates ranges of all these lengths, or none of them.
+    /// Allocates a range for every length, or none at all.
     fn try_take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
         let mut free = self.free.lock();
 

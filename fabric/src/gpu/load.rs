@@ -1,14 +1,14 @@
-//! Loads: a thread copies arrived blocks to the ring, and launches the kernel that places them in the engine's pages.
+//! Loads: a thread copies received blocks to the ring, and launches the kernel that places them in the engine's pages.
 //!
-//! A driver function may take long, because it waits for a lock that the engine holds. Therefore no thread of an async
-//! runtime calls the driver for a load.
+//! A driver function may take long, because it waits for a lock that the engine holds. Therefore no async runtime thread
+//! calls the driver for a load.
 //!
 //! The thread takes the queued blocks in batches. CPUs copy the blocks that are not in pinned memory to the upload buffer,
-//! while the GPU uploads and places the batch before. The driver never reads memory that is not pinned, because it would
+//! while the GPU uploads and places the previous batch. The driver never reads memory that is not pinned, because it would
 //! copy it with one thread and block the engine's calls meanwhile.
 //!
-//! *Invariants*: kernels run in the order in which their blocks were queued. A block of an abandoned get therefore never
-//! overwrites that of a later get (INV-FENCE).
+//! *Invariants*: kernels run in the order in which their blocks were queued. An abandoned get's block therefore never
+//! overwrites a later get's block (INV-FENCE).
 #![allow(unsafe_code)] // Guarantees that memory stays valid while a device uses it.
 
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use crate::drivers::cuda::{Context, Direction, GpuError, Kernel, Launch, LaunchM
 use crate::drivers::range_pool::{PoolRange, RangePool};
 use crate::shm::{LeasedBytes, StagingBuf};
 
-/// Maximum number of queued blocks for one GPU. It allows all blocks of two chains of maximum length.
+/// Maximum number of queued blocks for one GPU. It fits two maximum-length chains.
 const QUEUED_BLOCKS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
 /// A batch is submitted when its blocks fill 1/N of the ring, where N is this value. Two batches then fit into the
 /// ring, and each occupies the bus for 0.6 ms by default.
 ///
-/// The blocks of a batch share one event, because each event wakes three threads here and one in the node.
+/// The blocks in a batch share one event, because each event wakes three threads here and one in the node.
 const BATCH_DIVISOR: usize = 3;
 
 /// The memory in which a block has arrived. The block is at its start.
@@ -48,7 +48,7 @@ pub(crate) enum ArrivedBlock {
 }
 
 /// The crc32 of the bytes that were placed. It is `None` if nothing was placed, because the engine has revoked its memory or
-/// the lease of the block has ended.
+/// the block's lease has ended.
 pub(super) type PlaceResult = Result<Option<u32>, GpuError>;
 
 /// Takes the result of a job.
@@ -94,15 +94,14 @@ impl LoadJob {
     }
 }
 
-/// The queue of the thread that submits loads. The thread ends after this was dropped and all jobs are done.
+/// The queue for the thread that submits loads. The thread exits after the queue is dropped and all jobs are done.
 pub(super) struct LoadQueue {
     jobs: SyncSender<LoadJob>,
 }
 
 impl LoadQueue {
-    /// Starts the threads that load blocks into the GPU with the number `ordinal`, and returns their queue. For blocks
-    /// that arrive on the host, the call allocates a ring of `ring_bytes` on the GPU, and an upload buffer of that size.
-    /// The context must be current.
+    /// Starts the threads that load blocks into GPU `ordinal`, and returns their queue. For blocks that arrive on the host,
+    /// the call allocates a ring of `ring_bytes` on the GPU, and an equally large upload buffer. The context must be current.
     pub(super) fn start(
         context: &Arc<Context>,
         kernel: &Arc<Kernel>,
@@ -198,9 +197,8 @@ impl Loader {
         }
     }
 
-    /// Allocates the memory that the GPU needs for a job: the description of its launch, and a slot in the ring unless
-    /// the block has arrived in one. If no memory is free, the call submits the current batch and blocks until earlier
-    /// jobs have ended.
+    /// Allocates the memory that the GPU needs for a job: its launch descriptor, and a slot in the ring unless the block has
+    /// arrived in one. If no memory is free, the call submits the current batch and blocks until earlier jobs have completed.
     fn reserve(&mut self, job: LoadJob) -> ReservedLoad {
         let slot = if matches!(job.block, ArrivedBlock::InRing(_)) {
             None
@@ -223,7 +221,7 @@ impl Loader {
         if let Some(range) = pool.try_take(len) {
             return Some(range);
         }
-        // Only earlier jobs hold this memory. Once all of them are submitted, the wait ends with their kernels.
+        // Only earlier jobs hold this memory. Once they are all submitted, the wait lasts only until their kernels finish.
         self.submit_batch();
         futures::executor::block_on(pool.take(len))
     }
@@ -266,7 +264,7 @@ impl Loader {
     /// Submits the uploads and the kernel of a load. The caller passes `load` to the waiter afterwards, also after an error.
     fn submit(&self, load: &mut ReservedLoad) -> Result<(), GpuError> {
         // A block whose lease has ended is skipped: the node may have reused its memory while it was copied to the upload
-        // buffer, and its get has already ended (INV-FENCE).
+        // buffer, and its get has already finished (INV-FENCE).
         if let ArrivedBlock::Leased(leased) = &load.job.block
             && !leased.is_current()
         {
@@ -288,9 +286,8 @@ impl Loader {
         unsafe { self.kernel.launch(&self.kernels, &load.launch, address, direction) }
     }
 
-    /// Submits the uploads that the kernel of a load needs: its list of pieces, and its block unless an RDMA device has
-    /// written that to the GPU already. The stream of the kernels is made to wait for them. Returns the block's address
-    /// on the GPU.
+    /// Submits the uploads that a load's kernel needs: its piece list, and its block unless an RDMA device has written that
+    /// to the GPU already. The kernel stream is made to wait for them. Returns the block's address on the GPU.
     fn prepare_kernel_input(&self, load: &ReservedLoad) -> Result<u64, GpuError> {
         // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the load until then.
         unsafe { load.launch.upload(&self.uploads) }?;
@@ -334,10 +331,10 @@ impl ReservedLoad {
         }
     }
 
-    /// Reads the result of the kernel, and releases all memory of the load. The GPU must have finished with it.
+    /// Reads the kernel's result, and releases all the load's memory. The GPU must have finished with it.
     fn into_ended(self) -> EndedLoad {
         let crc32 = if self.in_flight.is_some() { Some(self.launch.crc32()) } else { None };
-        // This ends the copy, for which a revocation of the engine's memory may be waiting.
+        // This marks the copy as complete. A revocation of the engine's memory may be waiting for it.
         drop(self.in_flight);
         EndedLoad { on_placed: self.job.on_placed, crc32 }
     }
@@ -350,10 +347,10 @@ fn finish_loads(batch: Vec<ReservedLoad>, end_event: EndEvent) {
     report_loads(batch, completed);
 }
 
-/// Releases the memory of a batch that the GPU has finished, and then calls the callback of each job with its checksum.
-/// If `completed` is an error, every job receives that error instead.
+/// Releases the memory of a batch that the GPU has finished, and then calls each job's callback with its checksum. If
+/// `completed` is an error, every job receives that error instead.
 fn report_loads(batch: Vec<ReservedLoad>, completed: Result<(), GpuError>) {
-    // A revocation ends with the copies. Blocks that were counted later would appear in the metrics of the next load.
+    // A revocation returns when the copies complete. Blocks counted after that would appear in the next load's metrics.
     if completed.is_ok() {
         for load in &batch {
             load.record_path();

@@ -1,4 +1,4 @@
-//! GPU memory as callers describe it: ranges of allocations, paged caches, and the pieces of a block.
+//! GPU memory as callers describe it: allocation ranges, paged caches, and a block's pieces.
 
 use std::fmt;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use hearth_proto::limits::BLOCK_BYTES_MAX;
 
 use crate::drivers::cuda::{Context, DeviceRegion, GpuError, PIECES_MAX, Piece};
 
-/// A range of GPU memory. Clones and slices share the allocation, which exists as long as any of them.
+/// A range of GPU memory. Clones and slices share the allocation, which lives until the last one is dropped.
 ///
 /// *Invariants*: only the GPU can access the memory. Users that share it have to coordinate their writes.
 #[derive(Clone)]
@@ -35,12 +35,12 @@ impl DeviceMemory {
         self.len == 0
     }
 
-    /// Returns the address of the first byte on the GPU.
+    /// Returns the GPU address of the first byte.
     pub fn address(&self) -> u64 {
         self.region.address + self.offset as u64
     }
 
-    /// Returns a part of the memory, given in bytes from its start.
+    /// Returns a subrange of the memory. `range` is in bytes from its start.
     ///
     /// # Errors
     /// `TooSmall` if the range exceeds the memory.
@@ -53,7 +53,7 @@ impl DeviceMemory {
     /// Copies `bytes` to the start of the memory as `cudaMemcpy` does: without a kernel, and the thread waits for the copy.
     ///
     /// # Errors
-    /// `TooSmall`, and any error of the driver.
+    /// `TooSmall`, and any driver error.
     pub fn write(&self, bytes: &[u8]) -> Result<(), GpuError> {
         self.check_len(bytes.len())?;
         self.region.write(self.offset, bytes)
@@ -62,7 +62,7 @@ impl DeviceMemory {
     /// Copies the first bytes of the memory to `bytes`, in the same way as [`DeviceMemory::write`].
     ///
     /// # Errors
-    /// `TooSmall`, and any error of the driver.
+    /// `TooSmall`, and any driver error.
     pub fn read(&self, bytes: &mut [u8]) -> Result<(), GpuError> {
         self.check_len(bytes.len())?;
         self.region.read(self.offset, bytes)
@@ -80,12 +80,12 @@ impl fmt::Debug for DeviceMemory {
     }
 }
 
-/// Contiguous bytes of a page, such as the keys of one layer. *Units*: bytes.
+/// Contiguous bytes in a page, such as one layer's keys. *Units*: bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageRun {
-    /// Index of the memory of the cache that has the run.
+    /// Index of the cache allocation that contains the run.
     pub allocation: usize,
-    /// Position of the page's number among those of one of the engine's blocks.
+    /// Which of an engine block's page numbers this run uses.
     pub column: usize,
     /// Start in the allocation for page 0.
     pub offset: usize,
@@ -95,10 +95,10 @@ pub struct PageRun {
     pub len: usize,
 }
 
-/// The KV cache of an engine, which is described once. The memory of a block then follows from page numbers.
+/// An engine's KV cache, described once. A block's memory is then derived from page numbers.
 ///
-/// *Shapes*: one of the engine's blocks has a page number for each column, and consists of all runs in their order. A
-/// stored block, such as a segment, consists of one or more of the engine's blocks.
+/// *Shapes*: an engine block has one page number per column, and consists of all runs in order. A stored block, such as a
+/// segment, consists of one or more engine blocks.
 #[derive(Debug)]
 pub struct PagedCache {
     allocations: Arc<[DeviceMemory]>,
@@ -108,12 +108,12 @@ pub struct PagedCache {
 }
 
 impl PagedCache {
-    /// Creates the description of an engine's paged KV cache, which lies in `allocations`. `runs` lists the contiguous
-    /// parts of one of the engine's blocks, in their order. Each such block is addressed by `column_count` page numbers.
-    /// `null_page` is the number of a page that is never written, and is saved as zeros.
+    /// Describes an engine's paged KV cache, which lies in `allocations`. `runs` lists the contiguous parts of one engine
+    /// block, in order. Each such block is addressed by `column_count` page numbers. `null_page` identifies a page that is
+    /// never written, and is saved as zeros.
     ///
     /// # Errors
-    /// `NotDeviceMemory` if the allocations are on different GPUs, or if a run names none of them.
+    /// `NotDeviceMemory` if the allocations are on different GPUs, or if a run refers to a nonexistent allocation.
     pub fn new(
         allocations: Vec<DeviceMemory>,
         runs: Vec<PageRun>,
@@ -129,21 +129,20 @@ impl PagedCache {
         Ok(Self { allocations: allocations.into(), runs, column_count, null_page })
     }
 
-    /// Returns how many page numbers address one of the engine's blocks.
+    /// Returns how many page numbers address one engine block.
     pub fn column_count(&self) -> usize {
         self.column_count
     }
 
-    /// Returns the pieces of GPU memory that hold one stored block, which consists of one or more of the engine's blocks.
+    /// Returns the GPU memory pieces that hold one stored block, which consists of one or more engine blocks.
     ///
-    /// *Shapes*: `pages` has [`Self::column_count`] page numbers for each of the engine's blocks, in the order of these
-    /// blocks.
+    /// *Shapes*: `pages` has [`Self::column_count`] page numbers per engine block, in block order.
     ///
     /// # Errors
     /// `TooSmall` if a page lies beyond its allocation; otherwise as for [`ScatterList::new`].
     ///
     /// # Panics
-    /// If the last of the engine's blocks lacks some numbers.
+    /// If the last engine block is missing page numbers.
     pub fn block(&self, pages: &[u32]) -> Result<ScatterList, GpuError> {
         assert!(pages.len().is_multiple_of(self.column_count), "each block has a number for each column");
         let mut pieces = PieceList::default();
@@ -172,8 +171,8 @@ impl PagedCache {
     }
 }
 
-/// The pieces of a block on a GPU, in their order: one for each layer, or one for the keys and one for the values of
-/// each layer, as the engine stores them. A block that is shorter than all pieces fills the first ones.
+/// A block's pieces on a GPU, in order: one per layer, or one each for a layer's keys and values, as the engine stores them.
+/// A block that is shorter than all pieces fills the first ones.
 #[derive(Clone)]
 pub struct ScatterList {
     pieces: Arc<[Piece]>,
@@ -183,11 +182,11 @@ pub struct ScatterList {
 }
 
 impl ScatterList {
-    /// Creates the list for one block from its pieces, in their order.
+    /// Creates the list for one block from its pieces, in order.
     ///
     /// # Errors
-    /// `NotDeviceMemory` if the pieces are on different GPUs, or if there are none; `TooLong` if they are longer than
-    /// the longest block; `PieceCount`.
+    /// `NotDeviceMemory` if the pieces are on different GPUs, or if there are none; `TooLong` if they exceed the maximum
+    /// block size; `PieceCount`.
     pub fn new(memories: Vec<DeviceMemory>) -> Result<Self, GpuError> {
         check_one_gpu(&memories)?;
         let mut pieces = PieceList::default();
@@ -197,7 +196,7 @@ impl ScatterList {
         pieces.finish(memories.into())
     }
 
-    /// Returns the length of the longest block that the pieces hold, in bytes. It is not zero.
+    /// Returns the pieces' total capacity in bytes, which is never zero.
     #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.len

@@ -1,4 +1,4 @@
-//! The transport of blocks to and from the memory of a GPU (docs/internals/fabric.md).
+//! Block transfers to and from GPU memory (docs/internals/fabric.md).
 //!
 //! ```text
 //! load:  arena ── CPUs ──► upload buffer ── copy engine ──► ring ── kernel ──► the engine's pages
@@ -7,13 +7,13 @@
 //! save:  the engine's pages ── kernel ──► ring ── copy engine ──► staging memory ──► node
 //! ```
 //!
-//! The ring belongs to this library, so a late write of a node never reaches the engine (INV-FENCE). The kernel computes
-//! the checksum of the bytes that it places, and a block completes only if that matches (INV-BYTES). Otherwise the
-//! kernel replaces these bytes by zeros, because some attention kernels read the unused slots of a page.
+//! The ring belongs to this library, so a late write from a node never reaches the engine (INV-FENCE). The kernel checksums
+//! the bytes that it places, and a block completes only if that matches (INV-BYTES). Otherwise the kernel zeroes these bytes,
+//! because some attention kernels read a page's unused slots.
 //!
-//! A caller describes the memory of a block by a [`ScatterList`]. [`crate::EngineBuf::on_gpu`] receives blocks there, and
-//! [`Gpu::snapshot`] reads the payloads of puts from there. On a host without a GPU everything here fails with
-//! [`GpuError`], and the rest of the crate works.
+//! A caller describes a block's memory with a [`ScatterList`]. [`crate::EngineBuf::on_gpu`] receives blocks there, and
+//! [`Gpu::snapshot`] reads put payloads from there. On a host without a GPU everything here fails with [`GpuError`], and the
+//! rest of the crate works.
 
 mod load;
 mod memory;
@@ -50,12 +50,12 @@ pub(crate) use ring::{Ring, RingSlot};
 pub use save::Snapshot;
 pub use upload_buffer::copy_thread_count;
 
-/// Default size of the ring of a GPU. It allows the longest block, and 2.6 ms of RDMA writes at 50 GB/s in flight.
+/// Default GPU ring size. It fits the largest block, and 2.6 ms of in-flight RDMA writes at 50 GB/s.
 pub const RING_BYTES_DEFAULT: usize = 4 * BLOCK_BYTES_MAX;
-/// The parts of the ring are multiples of a GPU's page, because other devices map whole pages.
+/// Ring parts are multiples of the GPU page size, because other devices map whole pages.
 const RING_PAGE_BYTES: usize = 2 << 20;
 
-/// A GPU that blocks are copied to and from. Clones share it. Work in flight completes after the last clone was dropped.
+/// A GPU that blocks are copied to and from. Clones share it. Work in flight completes after the last clone is dropped.
 #[derive(Clone)]
 pub struct Gpu {
     inner: Arc<GpuInner>,
@@ -65,10 +65,10 @@ struct GpuInner {
     context: Arc<Context>,
     ordinal: u32,
     locality: Locality,
-    /// The half of the ring into which nodes write. Copies from and to the host have a quarter each, so that a stalled
-    /// node or a long step of the engine delays only its own kind of transfer.
+    /// The half of the ring into which nodes write. Copies from and to the host have a quarter each, so that a stalled node
+    /// or a long engine step delays only its own kind of transfer.
     remote_ring: Arc<Ring>,
-    /// Length of the longest block that fits into each part of the ring: a quarter of the ring.
+    /// The largest block size that fits into every ring part: a quarter of the ring.
     block_bytes_max: usize,
     loads: LoadQueue,
     saver: Saver,
@@ -89,24 +89,24 @@ impl GpuInner {
 }
 
 impl Gpu {
-    /// Opens the GPU that has the number `ordinal` in the CUDA driver, in the context that the CUDA runtime uses as well.
+    /// Opens the GPU with CUDA device number `ordinal`, in the context that the CUDA runtime uses as well.
     ///
     /// On the GPU, the call allocates the ring through which all blocks pass: `ring_bytes`, rounded up to a multiple of 8
-    /// MiB. It allocates another 16 MiB for kernel launches. A block may be as long as a quarter of the ring, and host
-    /// memory of that size is pinned.
+    /// MiB. It allocates another 16 MiB for kernel launches. A block may be as long as a quarter of the ring, and that much
+    /// host memory is pinned.
     ///
     /// The call blocks the thread until the driver has started and compiled the kernel, which may take a second.
     ///
     /// # Errors
-    /// `NoDriver`, `StubDriver`, `OldDriver`, `IncompleteDriver` and `NoDevice` if this host lacks the driver or the GPU;
-    /// `OutOfMemory`; `NoPins`; `NoKernel`.
+    /// `NoDriver`, `StubDriver`, `OldDriver`, `IncompleteDriver` and `NoDevice` if this host does not have the driver or the
+    /// GPU; `OutOfMemory`; `NoPins`; `NoKernel`.
     pub fn open(ordinal: u32, ring_bytes: usize) -> Result<Self, GpuError> {
         Self::open_for_steps(ordinal, ring_bytes, 0)
     }
 
-    /// Opens a GPU as [`Gpu::open`] does, for an engine that saves up to `step_bytes` in one step. The quarter of the
-    /// ring that saves use grows to `step_bytes` if it is smaller. A block that does not fit there is written directly to
-    /// the host, which delays the engine's stream.
+    /// Opens a GPU as [`Gpu::open`] does, for an engine that saves up to `step_bytes` in one step. The ring quarter used for
+    /// saves grows to `step_bytes` if it is smaller. A block that does not fit there is written directly to the host, which
+    /// delays the engine's stream.
     ///
     /// # Errors
     /// As for [`Gpu::open`].
@@ -130,8 +130,8 @@ impl Gpu {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Returns the number of the GPU on which an engine in this process has allocated the memory at `address`. The thread
-    /// in which the engine uses the GPU must call this, because that thread has a current context.
+    /// Returns the ordinal of the GPU on which an engine in this process has allocated the memory at `address`. The thread in
+    /// which the engine uses the GPU must call this, because that thread has a current context.
     ///
     /// # Errors
     /// `NoDriver`, and `NotDeviceMemory` if the driver does not know the address.
@@ -139,12 +139,12 @@ impl Gpu {
         ordinal_of(address)
     }
 
-    /// Returns the number by which the driver knows the GPU.
+    /// Returns the GPU's CUDA device number.
     pub fn ordinal(&self) -> u32 {
         self.inner.ordinal
     }
 
-    /// Returns the name that the manufacturer gave the GPU.
+    /// Returns the GPU's product name.
     pub fn name(&self) -> String {
         self.inner.context.name()
     }
@@ -154,7 +154,7 @@ impl Gpu {
         self.inner.locality
     }
 
-    /// Returns the counters and the health of the paths on which blocks reach the GPU.
+    /// Returns the counters and health for the paths by which blocks reach the GPU.
     pub fn paths(&self) -> &Arc<GpuPaths> {
         &self.inner.paths
     }
@@ -162,7 +162,7 @@ impl Gpu {
     /// Allocates memory on the GPU.
     ///
     /// # Errors
-    /// `OutOfMemory`, and other errors of the driver.
+    /// `OutOfMemory`, and other driver errors.
     pub fn allocate(&self, len: usize) -> Result<DeviceMemory, GpuError> {
         DeviceRegion::allocate(&self.inner.context, len).map(DeviceMemory::new)
     }
@@ -171,7 +171,7 @@ impl Gpu {
     /// copied to and from them. `owner` is dropped when the result, its slices and all copies no longer use the memory.
     ///
     /// # Errors
-    /// `NotDeviceMemory` if the address is not in memory of this GPU; `TooSmall` if its allocation is shorter.
+    /// `NotDeviceMemory` if the address is not in this GPU's memory; `TooSmall` if its allocation is shorter.
     ///
     /// # Safety
     /// The memory stays allocated until `owner` is dropped.
@@ -196,7 +196,7 @@ impl Gpu {
         self.inner.context.check_process()
     }
 
-    /// Verifies that this process can transfer a block to or from the memory of `scatter_list`.
+    /// Verifies that this process can transfer a block to or from the memory in `scatter_list`.
     ///
     /// # Errors
     /// `NotDeviceMemory` if the memory is on another GPU; `TooLong` if it is longer than a quarter of the ring; `Forked`.
@@ -214,7 +214,7 @@ impl Gpu {
         Ok(())
     }
 
-    /// Verifies the memory of each block of a snapshot, as [`Gpu::check`] does.
+    /// Verifies each snapshot block's memory, as [`Gpu::check`] does.
     fn check_all(&self, blocks: &[(ScatterList, StagingBuf)]) -> Result<(), GpuError> {
         for (scatter_list, _) in blocks {
             self.check(scatter_list)?;
@@ -222,12 +222,12 @@ impl Gpu {
         Ok(())
     }
 
-    /// Copies `bytes` from the host into the pieces of `scatter_list`, as a load does, and returns the crc32 that the
-    /// kernel has computed. The copy is queued by this call, not by the first poll of the future. It does not wait for
-    /// the engine's work on the GPU.
+    /// Copies `bytes` from the host into the pieces of `scatter_list`, as a load does, and returns the crc32 that the kernel
+    /// has computed. The copy is queued by this call, not by the future's first poll. It does not wait for the engine's work
+    /// on the GPU.
     ///
     /// # Errors
-    /// Those of [`Gpu::check`]; `TooSmall` unless there are 1 to `scatter_list.len()` bytes; any error of the driver.
+    /// Those from [`Gpu::check`]; `TooSmall` unless there are 1 to `scatter_list.len()` bytes; any driver error.
     pub fn place(
         &self,
         bytes: Vec<u8>,
@@ -265,25 +265,25 @@ impl Gpu {
         Ok(placed)
     }
 
-    /// Starts to copy blocks from the GPU to staging memory, and returns a [`Snapshot`] for each, through which the
-    /// caller awaits the copy. Each entry of `blocks` has the memory of a block and a buffer of the same length. The
-    /// engine must have written the bytes before this call, and must not change them until the snapshot is complete.
+    /// Starts copying blocks from the GPU to staging memory, and returns a [`Snapshot`] for each, through which the caller
+    /// awaits the copy. Each entry in `blocks` pairs a block's memory with an equally long buffer. The engine must have
+    /// written the bytes before this call, and must not change them until the snapshot is complete.
     ///
     /// If the GPU has no free memory for a block, that block and all later ones are not copied, and the result is shorter
     /// than `blocks`. The call uses the driver, which may block the thread.
     ///
     /// # Errors
-    /// Those of [`Gpu::check`], and `ContextGone`.
+    /// Those from [`Gpu::check`], and `ContextGone`.
     ///
     /// # Panics
-    /// If a buffer has another length than its block.
+    /// If a buffer and its block differ in length.
     pub fn snapshot(&self, blocks: Vec<(ScatterList, StagingBuf)>) -> Result<Vec<Snapshot>, GpuError> {
         let _entered = self.inner.context.enter()?;
         self.check_all(&blocks)?;
         Ok(self.inner.saver.snapshot(blocks, None))
     }
 
-    /// Starts to copy blocks as [`Gpu::snapshot`] does, but reads them in the engine's `stream`. The snapshots therefore
+    /// Starts copying blocks as [`Gpu::snapshot`] does, but reads them in the engine's `stream`. The snapshots therefore
     /// contain the results of earlier work in that stream, and later work may overwrite the blocks.
     ///
     /// For blocks that fit into the ring, the engine's stream waits only for a copy within the GPU, and not for the much
@@ -293,7 +293,7 @@ impl Gpu {
     /// As for [`Gpu::snapshot`], and `Capturing`.
     ///
     /// # Safety
-    /// `stream` is the number of an existing stream of this GPU, or 0 or 1 for the driver's default stream.
+    /// `stream` is the handle of an existing stream on this GPU, or 0 or 1 for the driver's default stream.
     #[expect(unsafe_code, reason = "the driver does not verify the number")]
     pub unsafe fn snapshot_in_stream(
         &self,
@@ -318,7 +318,7 @@ impl Gpu {
     /// stream that the CUDA Array Interface names. The calling thread does not wait: [`Gpu::wait_for_engine`] does that.
     ///
     /// # Errors
-    /// `Capturing`, and any error of the driver.
+    /// `Capturing`, and any driver error.
     ///
     /// # Safety
     /// As for [`Gpu::snapshot_in_stream`].
@@ -331,11 +331,11 @@ impl Gpu {
         self.inner.engine_sync.wait_for(&stream)
     }
 
-    /// Waits until the GPU has completed everything that [`Gpu::stream`] waits for. The engine's writes are then
-    /// complete, and memory that it has read may be overwritten. It needs a tokio runtime.
+    /// Waits until the GPU has completed everything that [`Gpu::stream`] waits for. The engine's writes are then complete,
+    /// and memory that it has read may be overwritten. The call needs a tokio runtime.
     ///
     /// # Errors
-    /// Any error of the driver.
+    /// Any driver error.
     pub async fn wait_for_engine(&self) -> Result<(), GpuError> {
         let inner = Arc::clone(&self.inner);
         let waited = tokio::task::spawn_blocking(move || inner.block_on_engine()).await;
@@ -394,11 +394,11 @@ impl GpuTarget {
         self.scatter_list.len()
     }
 
-    /// Queues the copy of a block of `len` bytes into this memory, which must be long enough. Returns `None` if the copy
-    /// was queued, and the refused job if the queue is full.
+    /// Queues a `len`-byte block for copying into this memory, which must be long enough. Returns `None` if the copy was
+    /// queued, and the refused job if the queue is full.
     ///
     /// `on_placed` receives the crc32 of the placed bytes, or `None` if the engine has revoked the memory or the block's
-    /// lease has ended. If the crc32 differs from that of `origin`, the kernel replaces the block by zeros.
+    /// lease has ended. If the crc32 differs from the one in `origin`, the kernel zeroes the block.
     pub(crate) fn place(
         self,
         block: ArrivedBlock,

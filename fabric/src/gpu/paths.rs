@@ -1,4 +1,4 @@
-//! The paths on which blocks reach a GPU, and which of them are in use.
+//! The paths by which blocks reach a GPU, and which ones are in use.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 const PAUSE_MIN: Duration = Duration::from_secs(4);
 /// The factor by which the pause grows if GPUDirect fails again within [`PAUSE_MAX`] after the last pause.
 const PAUSE_FACTOR: u32 = 4;
-/// The longest pause of GPUDirect, which the fourth failure in a row reaches. It is long, because each new attempt may cost
-/// a load half of its time, and host memory is almost as fast.
+/// The longest GPUDirect pause, reached at the fourth consecutive failure. It is long, because each new attempt may cost a
+/// load half its time, and host memory is almost as fast.
 const PAUSE_MAX: Duration = PAUSE_MIN.saturating_mul(PAUSE_FACTOR.pow(3));
-/// Consecutive connections that must end without a block in the ring before GPUDirect is paused. A single one may be the
-/// failure of a node.
+/// Consecutive connections that must close without a block in the ring before GPUDirect is paused. A single one may be due to
+/// a node failure.
 const FAILED_CONNECTIONS_MAX: u32 = 2;
 /// The problem that is reported while GPUDirect fails.
 const FAILURE_TEXT: &str = "blocks that the RDMA device writes to the GPU do not arrive intact; GPUDirect is tried again \
@@ -27,7 +27,7 @@ const _: () = assert!(
     "GPUDirect must still be paused when the client connects again after the same failures"
 );
 
-/// How a block reaches the ring of a GPU.
+/// How a block reaches a GPU's ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GpuPath {
     /// The RDMA device beside the GPU copies the block from the arena of a node on this host into the ring.
@@ -43,7 +43,7 @@ pub enum GpuPath {
 }
 
 impl GpuPath {
-    /// All paths, in the order of preference.
+    /// All paths, in preference order.
     pub const ALL: [Self; 5] = [Self::Loopback, Self::Shm, Self::GpuDirect, Self::RdmaHost, Self::Tcp];
 
     /// Returns the name for output and metric labels.
@@ -58,9 +58,9 @@ impl GpuPath {
     }
 }
 
-/// The use of the paths of one GPU.
+/// Usage and health for one GPU's paths.
 ///
-/// GPUDirect is *disabled* for a cause in the configuration of the host. After a failure it is only *paused* (INV-RECOVER).
+/// GPUDirect is *disabled* if the host's configuration prevents it. After a failure it is only *paused* (INV-RECOVER).
 #[derive(Default)]
 pub struct GpuPaths {
     loaded_bytes: [AtomicU64; GpuPath::ALL.len()],
@@ -74,12 +74,12 @@ pub struct GpuPaths {
 }
 
 impl GpuPaths {
-    /// Returns the bytes of the blocks that have arrived intact on a path.
+    /// Returns the block bytes that have arrived intact on a path.
     pub fn loaded_bytes(&self, path: GpuPath) -> u64 {
         self.loaded_bytes[path as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns the rate that the last probe of a path has measured.
+    /// Returns the rate measured by the path's last probe.
     pub fn bytes_per_second(&self, path: GpuPath) -> Option<f64> {
         self.bytes_per_second.lock()[path as usize]
     }
@@ -153,14 +153,14 @@ impl GpuPaths {
         }
     }
 
-    /// Records that a connection has ended after its node was asked to write into the ring, and that no block has arrived
-    /// by GPUDirect since that request. GPUDirect is paused after [`FAILED_CONNECTIONS_MAX`] such connections in a row.
+    /// Records that a connection has closed after its node was asked to write into the ring, and that no block has arrived by
+    /// GPUDirect since that request. GPUDirect is paused after [`FAILED_CONNECTIONS_MAX`] such connections in a row.
     pub(crate) fn record_failed_connection(&self) {
         self.update_health(DirectHealth::record_failed_connection);
     }
 
-    /// Updates the health of GPUDirect by calling `event` with the current time. Logs when GPUDirect begins to fail, and
-    /// when it works again.
+    /// Updates the GPUDirect health by calling `event` with the current time. Logs when GPUDirect starts failing, and when it
+    /// works again.
     fn update_health(&self, event: fn(&mut DirectHealth, Instant)) {
         let mut health = self.direct_health.lock();
         let was_failing = health.is_failing;
@@ -195,7 +195,7 @@ impl DirectHealth {
         self.paused_until.is_some_and(|until| now < until)
     }
 
-    /// Ends the series of failures, because a block has arrived intact by GPUDirect.
+    /// Resets the failure streak, because a block has arrived intact by GPUDirect.
     fn record_intact_block(&mut self, now: Instant) {
         // A block that arrives during a pause was requested before the failure.
         if !self.is_paused(now) {

@@ -1,11 +1,11 @@
-//! Planted bugs of the GPU transport, for `fabric/tests/gpu` and `tests/lab`. Each removes one wait.
+//! Planted bugs in the GPU transport, for `fabric/tests/gpu` and `tests/lab`. Each removes one wait.
 
 hearth_proto::planted_bugs! {
-    /// The kernel of a load does not wait for the copies of its block and its pieces to the GPU.
+    /// A load's kernel does not wait for its block and pieces to be copied to the GPU.
     KernelBeforeUpload,
-    /// A load ends, and its slot is reused, before its kernel has completed.
+    /// A load completes, and its slot is reused, before its kernel has completed.
     LoadEndsBeforeKernel,
-    /// The kernel of a save does not wait for the copy of its pieces to the GPU.
+    /// A save's kernel does not wait for its pieces to be copied to the GPU.
     GatherBeforePieces,
     /// The copy of a saved block to the host does not wait for its kernel.
     DownloadBeforeGather,

@@ -12,7 +12,7 @@ pub(super) struct WritePermission {
     /// The process that created this. In a forked child the GPU does nothing, and the lock may be held for ever.
     process_id: u32,
     state: Mutex<PermissionState>,
-    /// Notified at the end of each copy.
+    /// Notified when a copy completes.
     copy_ended: Condvar,
 }
 
@@ -22,7 +22,7 @@ struct PermissionState {
     copies_in_flight: usize,
 }
 
-/// A copy that was submitted to the GPU. When this is dropped, the copy has ended or will never begin.
+/// A copy that was submitted to the GPU. When this is dropped, the copy has completed or will never start.
 pub(super) struct InFlightCopy {
     permission: Arc<WritePermission>,
 }
@@ -43,7 +43,7 @@ impl WritePermission {
         Some(InFlightCopy { permission: Arc::clone(self) })
     }
 
-    /// Prevents further copies into the engine's memory, and blocks until the copies in flight have ended, because they
+    /// Prevents further copies into the engine's memory, and blocks until the copies in flight have completed, because they
     /// cannot be cancelled. In a forked child the call does nothing.
     pub(super) fn revoke(&self) {
         let is_forked_child = self.process_id != std::process::id();

@@ -1,4 +1,4 @@
-//! GPU memory of this library, through which blocks pass to or from an engine's pages.
+//! GPU memory owned by this library, through which blocks pass to or from an engine's pages.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::drivers::cuda::{Context, DeviceRegion, GpuError};
 use crate::drivers::range_pool::{PoolRange, RangePool};
 
-/// One part of a GPU's ring. Slots have the length of their block, and are freed in any order.
+/// One part of a GPU's ring. Each slot is sized to its block, and slots are freed in any order.
 pub(crate) struct Ring {
     pub(crate) region: DeviceRegion,
     pub(crate) pool: Arc<RangePool>,

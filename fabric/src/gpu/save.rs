@@ -1,4 +1,4 @@
-//! Saves: a kernel gathers the pages of a block and computes its checksum, and the copy engine writes it to staging memory.
+//! Saves: a kernel gathers a block's pages and computes its checksum, and the copy engine writes it to staging memory.
 #![allow(unsafe_code)] // Guarantees that memory stays valid while a device uses it.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::drivers::cuda::{Context, Direction, GpuError, Kernel, Launch, LaunchM
 use crate::drivers::range_pool::RangePool;
 use crate::shm::StagingBuf;
 
-/// The bytes that a block on a GPU has at one point of a stream. They are copied to the host in the background.
+/// A GPU block's bytes at one point in a stream. They are copied to the host in the background.
 #[derive(Debug)]
 pub struct Snapshot {
     len: usize,
@@ -32,16 +32,16 @@ struct CopiedBlock {
 }
 
 impl Snapshot {
-    /// Returns the length of the block in bytes.
+    /// Returns the block length in bytes.
     pub fn block_bytes(&self) -> usize {
         self.len
     }
 
-    /// Waits until the block is on the host. Returns its bytes, which lie in staging memory and serve as the payload of a
-    /// put, and their crc32.
+    /// Waits until the block is on the host. Returns its bytes, which lie in staging memory and serve as a put payload, and
+    /// their crc32.
     ///
     /// # Errors
-    /// Any error of the driver.
+    /// Any driver error.
     pub async fn into_payload(self) -> Result<(Bytes, u32), GpuError> {
         // Every snapshot completes, unless its thread has panicked.
         let Ok(result) = self.copied.await else { return Err(GpuError::Busy) };
@@ -94,8 +94,8 @@ impl Saver {
         })
     }
 
-    /// Starts to copy blocks to their staging buffers, each of which has the length of its scatter list. The kernels
-    /// run in `engine_stream`, or else in a stream of this saver.
+    /// Starts copying blocks to their staging buffers, each as long as its scatter list. The kernels run in `engine_stream`,
+    /// or else in this saver's own stream.
     ///
     /// Returns a snapshot for each block up to the first one for which no memory is free. That block and the later ones
     /// are not copied. The context must be current.
@@ -150,8 +150,8 @@ impl Saver {
         self.download(saves)
     }
 
-    /// Submits the copies of each save's list of pieces to the GPU, and makes `kernel_stream` wait for them, because the
-    /// kernels read these lists.
+    /// Uploads each save's piece list to the GPU, and makes `kernel_stream` wait for the uploads, because the kernels read
+    /// these lists.
     fn upload_pieces(&self, saves: &[SubmittedSave], kernel_stream: &Stream) -> Result<(), GpuError> {
         for save in saves {
             // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the save until then.

@@ -1,4 +1,4 @@
-//! Pinned memory through which blocks pass whose own memory is not pinned, and the threads that copy them there.
+//! A pinned bounce buffer for blocks in unpinned memory, and the threads that copy blocks into it.
 #![allow(unsafe_code)] // Writes to memory that the driver has allocated.
 
 use std::num::NonZeroUsize;
@@ -13,28 +13,28 @@ use crate::drivers::counters::count_cpu_bytes;
 use crate::drivers::cuda::{GpuError, PinnedAllocation};
 use crate::shm::confine_pages;
 
-/// Limit for the threads that copy the blocks of one GPU. A thread copies about 8 GB/s, so the threads of eight GPUs
-/// together already exceed the bandwidth of a host's memory (docs/internals/fabric.md).
+/// Maximum number of copy threads per GPU. A thread copies about 8 GB/s, so the threads for eight GPUs together already
+/// exceed a host's memory bandwidth (docs/internals/fabric.md).
 const COPY_THREADS_MAX: usize = 4;
 /// Bytes that a thread copies at a time. That takes 30 µs, which is longer than waking the thread.
 const COPY_CHUNK_BYTES: usize = 256 << 10;
 
-/// The counterpart of a ring on the host. A slot of the ring also owns the bytes at its offset here, so a load that has
-/// its slot waits for no further memory.
+/// A ring's host-side counterpart. A ring slot also owns the bytes at its offset here, so a load that has its slot waits for
+/// no further memory.
 pub(super) struct UploadBuffer {
     ring: Arc<Ring>,
     memory: PinnedAllocation,
     threads: ThreadPool,
 }
 
-/// Returns the number of threads that copy the blocks of a node on this host for one GPU.
+/// Returns the number of threads per GPU that copy blocks from a node on this host.
 pub fn copy_thread_count() -> usize {
     available_parallelism().map_or(1, NonZeroUsize::get).min(COPY_THREADS_MAX)
 }
 
 impl UploadBuffer {
-    /// Allocates pinned host memory of the size of `ring`, and starts the threads that copy blocks there. `ordinal` is
-    /// the number of the GPU, for the names of the threads.
+    /// Allocates pinned host memory as large as `ring`, and starts the threads that copy blocks there. `ordinal` is the GPU
+    /// number, used in thread names.
     pub(super) fn new(ring: &Arc<Ring>, ordinal: u32) -> Result<Self, GpuError> {
         let memory = PinnedAllocation::new(&ring.region.context, ring.pool.len())?;
         // SAFETY: `confine_pages` needs memory that no child uses. A child can neither load nor free through the driver.
@@ -47,8 +47,7 @@ impl UploadBuffer {
         Ok(Self { ring: Arc::clone(ring), memory, threads })
     }
 
-    /// Returns the host address of the part of this buffer that belongs to a slot of the ring. The part has the same
-    /// offset as the slot.
+    /// Returns the host address in this buffer that corresponds to a ring slot. Both have the same offset.
     pub(super) fn start_of(&self, slot: &RingSlot) -> *mut u8 {
         assert!(slot.is_in(&self.ring), "the slot belongs to the ring of this buffer");
         self.memory.start().wrapping_add(slot.range().start)
@@ -58,7 +57,7 @@ impl UploadBuffer {
     /// returns when all blocks are copied.
     ///
     /// # Safety
-    /// No slot is given twice, and no upload from the bytes of these slots is in flight.
+    /// No slot is given twice, and no upload from these slots' bytes is in flight.
     pub(super) unsafe fn fill(&self, blocks: &[(&RingSlot, &[u8])]) {
         let mut chunks = Vec::new();
         let mut total_bytes = 0;

@@ -1,11 +1,11 @@
-//! Threads that wait for a GPU, so that no thread of an engine or of an async runtime does.
+//! Threads that wait for a GPU, so that engine and async runtime threads do not have to.
 
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
 use crate::drivers::cuda::{CudaEvent, GpuError, Stream};
 
-/// The event after some work on the GPU, or the error with which that work has already ended.
+/// The event after some work on the GPU, or the error with which that work has already failed.
 pub(super) type EndEvent = Result<CudaEvent, GpuError>;
 
 /// Work that was submitted to the GPU.
@@ -15,7 +15,7 @@ struct SubmittedWork {
     finish: Box<dyn FnOnce(EndEvent) + Send>,
 }
 
-/// Finishes work in the order of its submission. The thread ends after this was dropped and all work is complete.
+/// Finishes work in submission order. The thread exits after the waiter is dropped and all work is complete.
 pub(super) struct Waiter {
     /// Bounded by the memory for launches, of which each entry holds a part.
     queue: Sender<SubmittedWork>,
@@ -33,8 +33,8 @@ impl Waiter {
         Ok(Self { queue })
     }
 
-    /// Passes work that was just submitted to `streams` to the waiter's thread. That thread calls `finish` with an event
-    /// that marks the end of the work. `finish` must wait for the event before it releases the memory of the work.
+    /// Passes work that was just submitted to `streams` to the waiter's thread. That thread calls `finish` with an event that
+    /// marks the end of the work. `finish` must wait for the event before it releases the work's memory.
     ///
     /// `submitted` is the result of submitting the work. After a success, the last stream must wait for the others,
     /// because the event is recorded there. After an error, this call blocks until all streams are idle, and `finish`
@@ -59,7 +59,7 @@ impl Waiter {
 
         let work = SubmittedWork { end_event, finish: Box::new(finish) };
         if let Err(refused) = self.queue.send(work) {
-            // Only a panic ends the thread early. The memory of the work is leaked, because the GPU may still use it.
+            // Only a panic terminates the thread early. The work's memory is leaked, because the GPU may still use it.
             std::mem::forget(refused);
         }
     }

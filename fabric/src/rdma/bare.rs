@@ -17,9 +17,9 @@ use crate::shm::StagingMemory;
 /// Writes that are in flight at a time.
 const WRITES_IN_FLIGHT: usize = 4;
 
-/// Returns the time for `count` RDMA writes of `len` bytes each, at most 64 MiB, into host memory. Benchmarks use it as
-/// the physical limit of the device. Both ends of the connection are in this process, and one listens at the local
-/// address `address`, whose port must be free.
+/// Returns the time for `count` RDMA writes of `len` bytes each, at most 64 MiB, into host memory. Benchmarks use it as the
+/// device's physical limit. Both endpoints are in this process, and one listens at the local address `address`, whose port
+/// must be free.
 ///
 /// # Errors
 /// The host has no RDMA device at that address, or the connection fails.
@@ -27,7 +27,7 @@ pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) 
     let listener = RdmaListener::bind(address)?;
     let staging = StagingMemory::new(STAGING_BYTES)?;
 
-    // The end that connects is written to, as a client is. The system has no routes for GIDs, so a GID needs a source.
+    // The connecting side is written to, as a client is. The system has no routes for GIDs, so a GID needs a source.
     let local_address = if address.is_ipv6() { Some(SocketAddr::new(address.ip(), 0)) } else { None };
     let id = resolve(address, local_address, RdmaClass::default()).await.map_err(io::Error::other)?;
     let mut device = RegisteredDevice::open(id.local_address().unwrap_or(address))?;
@@ -35,7 +35,7 @@ pub async fn measure_rdma_writes(address: SocketAddr, len: usize, count: usize) 
     let target = staging.try_allocate(len).ok_or(io::ErrorKind::InvalidInput)?;
     let place = device.remote_bytes(target.as_ref()).expect("the staging memory is registered");
 
-    // The end that accepts writes from its arena, as a node does.
+    // The accepting side writes from its arena, as a node does.
     let source = Bytes::from(vec![7; len]);
     let source_start = source.as_ptr().addr();
     let arena = source_start..source_start + len;

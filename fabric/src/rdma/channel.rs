@@ -1,8 +1,8 @@
-//! A byte stream in each direction over the messages of an RDMA connection.
+//! A byte stream in each direction over RDMA messages.
 //!
-//! Written bytes are copied into messages, and received messages are kept until they are read. This is for frames,
-//! which are short. One task for each connection, [`RdmaChannel::run`], handles the completions of the device, so that
-//! the halves never wait for the device.
+//! Written bytes are copied into messages, and received messages are kept until they are read. This is for frames, which are
+//! short. One task per connection, [`RdmaChannel::run`], handles device completions, so that the halves never wait for the
+//! device.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -21,18 +21,18 @@ use crate::drivers::verbs::{
 };
 use crate::topology::Locality;
 
-/// How long the peer may take to receive the last messages of a connection that closes, and the device to return its
-/// work afterwards. The limit keeps a peer that does not answer from delaying the end of the connection's task.
+/// How long the peer may take to receive a closing connection's last messages, and the device to return its work afterwards.
+/// The limit keeps an unresponsive peer from delaying the connection task's exit.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Work requests that a connection may have at a time: its messages and signals, and one transfer for each block in
-/// progress, of a get or of a put.
+/// Work requests that a connection may have outstanding: its messages and signals, and one transfer per in-flight get or put
+/// block.
 const DEPTHS: QueueDepths = QueueDepths {
     receive: RDMA_MESSAGES + SIGNALS,
     send: RDMA_MESSAGES + SIGNALS + 2 * CONNECTION_BLOCKS_IN_FLIGHT_MAX,
 };
 
-/// Memory that each end of a connection locks for its messages.
+/// Memory that each connection endpoint locks for its messages.
 pub(crate) const CHANNEL_BYTES: usize = (RDMA_MESSAGES + DEPTHS.receive) * RDMA_MESSAGE_BYTES;
 
 /// Returns how much memory the connections that a node has accepted may lock for their messages: 1/16 of `arena_bytes`,
@@ -88,7 +88,7 @@ struct ChannelState {
 enum OnWorkError {
     /// The connection has broken, so the wait ends.
     Stop,
-    /// The connection was ended, so failures are expected.
+    /// The connection was closed, so failures are expected.
     Continue,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct PreparedChannel {
     free_messages: Vec<Message>,
 }
 
-/// One end of an RDMA connection.
+/// An RDMA connection endpoint.
 pub(crate) struct RdmaChannel {
     pair: DropOnBlockingThread<Arc<QueuePair>>,
     /// Length of the longest message that the peer accepts, in bytes.
@@ -180,8 +180,8 @@ impl RdmaChannel {
         Ok(())
     }
 
-    /// Runs the task of the channel, which handles the device's completions for both halves. It returns after either end
-    /// has closed the connection, when the device has finished its work or [`CLOSE_TIMEOUT`] has passed.
+    /// Runs the channel's task, which handles the device's completions for both halves. It returns after either side has
+    /// closed the connection, when the device has finished its work or [`CLOSE_TIMEOUT`] has passed.
     pub(crate) async fn run(self: Arc<Self>) {
         let served = self.serve().await;
         self.close(served.err());
@@ -196,8 +196,8 @@ impl RdmaChannel {
         self.finish_sending(OnWorkError::Continue).await;
     }
 
-    /// Marks the channel as closed, with `failure` if one has ended it. Writes then fail. Reads return the failure or the
-    /// end of the stream, after the bytes that have arrived already.
+    /// Marks the channel as closed, with `failure` if an error caused the close. Writes then fail. Reads return the failure
+    /// or EOF, after the bytes that have arrived already.
     fn close(&self, failure: Option<ChannelError>) {
         let mut state = self.state.lock();
         state.has_input_ended = true;
@@ -282,8 +282,8 @@ impl RdmaChannel {
         }
     }
 
-    /// Handles a work request that has ended: completes a transfer, frees a sent message for reuse, or processes a
-    /// received message. Returns an error if the request has failed, or if the received message cannot be accepted.
+    /// Handles a completed work request: completes a transfer, frees a sent message for reuse, or processes a received
+    /// message. Returns an error if the request has failed, or if the received message cannot be accepted.
     fn handle_completion(&self, completion: WorkCompletion) -> Result<(), ChannelError> {
         let WorkCompletion { work, result } = completion;
         let outcome = result.map(|_immediate| ());
@@ -303,9 +303,8 @@ impl RdmaChannel {
         outcome.map_err(ChannelError::Work)
     }
 
-    /// Handles a received message. Its number `immediate` returns credits for sending, and may mark the end of the
-    /// stream. A message with bytes is queued for the reading half. An empty message is a signal, which carries only that
-    /// number.
+    /// Handles a received message. Its `immediate` value returns send credits, and may mark the end of the stream. A message
+    /// with bytes is queued for the read half. An empty message is a signal, which carries only that value.
     fn handle_message(&self, message: Message, immediate: u32) -> Result<(), ChannelError> {
         let mut state = self.state.lock();
         let is_end_of_stream =
@@ -316,7 +315,7 @@ impl RdmaChannel {
 
         let is_signal = message.as_slice().is_empty();
         if is_signal {
-            // There is nothing to read, so the buffer can receive again at once.
+            // There is nothing to read, so the buffer can receive again immediately.
             self.pair.post_receive(message).map_err(|_| ChannelError::Driver)?;
         } else if state.unread_messages.len() < RDMA_MESSAGES {
             state.unread_messages.push_back(message);
@@ -332,7 +331,7 @@ impl RdmaChannel {
         Ok(())
     }
 
-    /// Copies received bytes to `buffers` without waiting, and returns their number, which is zero at the end of the stream.
+    /// Copies received bytes to `buffers` without waiting, and returns the count, which is zero at EOF.
     ///
     /// *Errors*: `WouldBlock` if no bytes have arrived. A failure is reported after all bytes that arrived before it.
     pub(crate) fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
@@ -373,9 +372,9 @@ impl RdmaChannel {
         filled_bytes
     }
 
-    /// Removes the first unread message after its last byte was read, and gives its buffer back to the device for
-    /// receiving. This end then owes the peer a credit, which permits one more message. Once enough credits are owed,
-    /// they are sent in an empty message.
+    /// Removes the first unread message after its last byte was read, and gives its buffer back to the device for receiving.
+    /// This side then owes the peer a credit, which permits one more message. Once enough credits are owed, they are sent in
+    /// an empty message.
     fn release_first_message(&self, state: &mut ChannelState) {
         state.read_offset = 0;
         let Some(message) = state.unread_messages.pop_front() else { return };
@@ -397,7 +396,7 @@ impl RdmaChannel {
         }
     }
 
-    /// Waits until a read would return bytes, the end of the stream, or a failure.
+    /// Waits until a read would return bytes, EOF, or a failure.
     pub(crate) async fn readable(&self) -> io::Result<()> {
         while !self.state.lock().is_readable() {
             self.readable.notified().await;
@@ -440,12 +439,12 @@ impl RdmaChannel {
         Ok(())
     }
 
-    /// Notifies the peer of the end of the stream, and records that the writing half was dropped.
+    /// Sends EOF to the peer, and records that the write half was dropped.
     pub(crate) fn end_output(&self) {
         let mut state = self.state.lock();
         if !state.is_closed && state.failure.is_none() {
             let end = state.credit.end();
-            // If the signal cannot be sent, the peer detects the end of the connection instead.
+            // If the signal cannot be sent, the peer detects the disconnect instead.
             let _not_notified = self.pair.signal(end);
         }
         drop(state);

@@ -1,4 +1,4 @@
-//! The class of service in which the packets of RDMA connections travel.
+//! The class of service for RDMA packets.
 
 use std::sync::LazyLock;
 
@@ -7,10 +7,10 @@ use crate::drivers::nccl;
 /// The highest service level of InfiniBand.
 const SERVICE_LEVEL_MAX: u8 = 15;
 
-/// The class of a connection's packets. The end that connects chooses it for both directions.
+/// A connection's packet class. The connecting side chooses it for both directions.
 ///
-/// The default has the values of `HEARTH_RDMA_TRAFFIC_CLASS` and `HEARTH_RDMA_SERVICE_LEVEL`, or else those of `NCCL_IB_TC`
-/// and `NCCL_IB_SL`. `None` leaves the choice to the system.
+/// The default comes from `HEARTH_RDMA_TRAFFIC_CLASS` and `HEARTH_RDMA_SERVICE_LEVEL`, or else from `NCCL_IB_TC` and
+/// `NCCL_IB_SL`. `None` leaves the choice to the system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RdmaClass {
     /// On RoCE: the byte of the IP header with DSCP and ECN, by which switches select the lossless queue.

@@ -1,21 +1,18 @@
-//! Credits that limit how many messages an end may send, so that the other end always has a free buffer.
+//! Credit-based flow control, which limits how many messages a side may send so that the receiver always has a free buffer.
 //!
-//! Each end begins with buffers for a number of messages, which the handshake states. Sending a message uses a credit.
-//! The other end returns it after the message was read, with the next message of its own or, if it has none, in a
-//! signal.
+//! Each side starts with the number of message buffers stated in the handshake. Sending a message uses a credit. The receiver
+//! returns the credit after reading the message, either with its next message or, if it has none, in a signal.
 //!
-//! Signals have no bytes and use no credit, but buffers of their own. Three are enough: an end that has received half
-//! of its credits in a signal cannot be sent more than the other half before it has read that signal and used the
-//! credits.
+//! Signals carry no bytes and use no credit, but have dedicated buffers. Three are enough: a side that has received half its
+//! credits in a signal cannot be sent more than the other half before it has read that signal and used the credits.
 
-/// Number of receive buffers for signals, in addition to the buffers for messages: two for returned credits, and one
-/// for the end of the stream.
+/// Number of receive buffers for signals, in addition to the message buffers: two for returned credits, and one for EOF.
 pub(super) const SIGNALS: usize = 3;
 
-/// The highest bit of the number that comes with a message marks the end of the stream. The other bits return credits.
+/// The highest bit in a message's immediate value marks EOF. The other bits return credits.
 const END: u32 = 1 << 31;
 
-/// The credits that an end may use, and those that it has to return.
+/// The credits that one side may use, and those that it has to return.
 #[derive(Clone, Debug)]
 pub(super) struct SendCredits {
     /// Messages that may be sent now.
@@ -24,7 +21,7 @@ pub(super) struct SendCredits {
     available_max: u32,
     /// Messages that were read, and whose credits were not returned.
     owed: u32,
-    /// Messages for which this end has buffers.
+    /// Number of messages for which this side has buffers.
     owed_max: u32,
 }
 
@@ -34,8 +31,8 @@ pub(super) struct SendCredits {
 pub(super) struct TooManyCredits;
 
 impl SendCredits {
-    /// Creates the credits of a new connection, at which this end has one credit for each of the peer's `peer_messages`
-    /// receive buffers. `own_messages` is the number of this end's receive buffers, and must be even.
+    /// Creates the credits for a new connection: one for each of the peer's `peer_messages` receive buffers. `own_messages`
+    /// is the local receive buffer count, and must be even.
     pub(super) fn new(peer_messages: u16, own_messages: u16) -> Self {
         assert!(own_messages > 0 && own_messages.is_multiple_of(2), "the number of buffers is even");
         let available = u32::from(peer_messages);
@@ -47,22 +44,22 @@ impl SendCredits {
         self.available > 0
     }
 
-    /// Uses one credit for a message that is about to be sent. Returns the number to send with the message, which gives
-    /// back all credits that this end owes. Returns `None` if no credit is available.
+    /// Uses one credit for a message that is about to be sent. Returns the immediate value to send with the message, which
+    /// gives back all credits that this side owes. Returns `None` if no credit is available.
     pub(super) fn spend(&mut self) -> Option<u32> {
         self.available = self.available.checked_sub(1)?;
         Some(std::mem::take(&mut self.owed))
     }
 
-    /// Records that a received message was read. Its buffer is free again, so this end owes the peer one more credit.
+    /// Records that a received message was read. Its buffer is free again, so this side owes the peer one more credit.
     pub(super) fn record_read(&mut self) {
         self.owed += 1;
         assert!(self.owed <= self.owed_max, "a message is read once");
     }
 
-    /// Takes the owed credits once they amount to half of this end's buffers, and returns their number. The caller sends
-    /// it in a signal, which is a message without bytes. Returns `None` while fewer are owed, because they can wait for
-    /// the next message.
+    /// Takes the owed credits once they amount to half this side's buffers, and returns their number. The caller sends it in
+    /// a signal, which is a message without bytes. Returns `None` while fewer are owed, because they can wait for the next
+    /// message.
     pub(super) fn take_signal(&mut self) -> Option<u32> {
         if self.owed * 2 < self.owed_max {
             return None;
@@ -70,13 +67,13 @@ impl SendCredits {
         Some(std::mem::take(&mut self.owed))
     }
 
-    /// Returns the number for the last signal of this end: the mark for the end of the stream, and all owed credits.
+    /// Returns the immediate value for this side's last signal: the EOF mark and all owed credits.
     pub(super) fn end(&mut self) -> u32 {
         END | std::mem::take(&mut self.owed)
     }
 
-    /// Adds the credits that the peer has returned in `immediate`, the number that came with a message or a signal.
-    /// Returns whether the number also marks the end of the peer's stream.
+    /// Adds the credits that the peer has returned in `immediate`, the value that came with a message or a signal. Returns
+    /// whether the value also marks the end of the peer's stream.
     pub(super) fn receive(&mut self, immediate: u32) -> Result<bool, TooManyCredits> {
         let returned = immediate & !END;
         let in_use = self.available_max - self.available;

@@ -1,4 +1,4 @@
-//! The memory of a client that one RDMA device has registered, for all connections through that device.
+//! Client memory registered with one RDMA device, shared by all connections through that device.
 #![allow(unsafe_code)] // Keeps memory for as long as it is registered.
 
 use std::net::SocketAddr;
@@ -116,8 +116,8 @@ impl RegisteredDevice {
         if is_registered && gpu.paths().allows_gpudirect() { Some(ring) } else { None }
     }
 
-    /// Returns the address and the key with which a node's RDMA device accesses `bytes`. Returns `None` unless the bytes
-    /// lie in registered memory: the staging memory of a client, or the arena of a node.
+    /// Returns the address and the key with which a node's RDMA device accesses `bytes`. Returns `None` unless the bytes lie
+    /// in registered memory: a client's staging memory, or a node's arena.
     pub(super) fn remote_bytes(&self, bytes: &[u8]) -> Option<RemoteMemory> {
         let Some(staging) = &self.staging else { return self.domain.arena_remote(bytes) };
         let offset = staging.memory.offset_of(bytes)?;

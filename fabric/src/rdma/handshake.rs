@@ -1,11 +1,11 @@
-//! Handshake of an RDMA connection, in the private data of the connection manager.
+//! The RDMA connection handshake, carried in the connection manager's private data.
 //!
 //! ```text
 //! offset  0        4         6          8               12        28
 //!         magic    version   messages   message_bytes   cluster
 //! ```
 //!
-//! All numbers are little-endian. A refusal consists of the magic, the version and the number of a `GoodbyeReason`.
+//! All numbers are little-endian. A refusal consists of the magic, the version and a `GoodbyeReason` code.
 
 use hearth_proto::ClusterId;
 use hearth_proto::frame::{Goodbye, GoodbyeReason};
@@ -13,24 +13,23 @@ use hearth_proto::limits::{RDMA_MESSAGE_BYTES, RDMA_MESSAGES};
 
 /// The first four bytes of handshakes and refusals: `HRDM`.
 const MAGIC: [u8; 4] = *b"HRDM";
-/// Version of the RDMA messages and of the numbers that accompany them. The frames inside the messages are versioned
-/// separately.
+/// Version of the RDMA messages and their immediate values. The frames inside the messages are versioned separately.
 const VERSION: u16 = 1;
 /// Length of a handshake in bytes.
 const HANDSHAKE_BYTES: usize = 28;
 /// Length of a refusal in bytes.
 const REFUSAL_BYTES: usize = 7;
-/// The cluster in the handshake of an end that connects to any cluster.
+/// The cluster id in the handshake from a side that accepts any cluster.
 const ANY_CLUSTER: ClusterId = ClusterId([0; 16]);
 
-/// Properties of one end of a connection.
+/// One endpoint's connection parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Handshake {
-    /// Messages for which the end has buffers.
+    /// Number of messages for which the endpoint has buffers.
     pub(super) messages: u16,
-    /// Length of the longest message that the end accepts, in bytes.
+    /// Maximum message length that the endpoint accepts, in bytes.
     pub(super) message_bytes: u32,
-    /// The cluster that the end belongs to or expects, or [`ANY_CLUSTER`].
+    /// The cluster that the endpoint belongs to or expects, or [`ANY_CLUSTER`].
     pub(super) cluster: ClusterId,
 }
 
@@ -40,7 +39,7 @@ impl Handshake {
         Self { messages: RDMA_MESSAGES as u16, message_bytes: RDMA_MESSAGE_BYTES as u32, cluster }
     }
 
-    /// Whether the end wants to connect to a node of `cluster`.
+    /// Whether the endpoint is willing to connect to a node in `cluster`.
     pub(super) fn accepts_cluster(&self, cluster: ClusterId) -> bool {
         self.cluster == ANY_CLUSTER || self.cluster == cluster
     }
@@ -55,9 +54,9 @@ impl Handshake {
         bytes
     }
 
-    /// Decodes the handshake of a peer, to which the connection manager may have appended zeros.
+    /// Decodes a peer's handshake, to which the connection manager may have appended zeros.
     ///
-    /// *Errors*: the reason why the peer is refused, if the bytes are not a valid handshake of this version.
+    /// *Errors*: the reason why the peer is refused, if the bytes are not a valid handshake for this version.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Goodbye> {
         let Some(bytes) = bytes.first_chunk::<HANDSHAKE_BYTES>() else {
             return Err(Goodbye::new(GoodbyeReason::ProtocolError, "the handshake is too short"));

@@ -1,4 +1,4 @@
-//! RDMA connections between two hosts: byte streams, and transfers of whole blocks.
+//! RDMA connections between two hosts: byte streams, and whole-block transfers.
 //!
 //! [`channel`] sends bytes as messages. In [`transfers`] the devices read and write blocks by themselves. Both use
 //! [`crate::drivers::verbs`]. On a host without RDMA everything here fails with [`VerbsError`], and the rest of the

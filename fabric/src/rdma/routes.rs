@@ -1,7 +1,7 @@
-//! The choice of the NICs at both ends of the connections to a node (docs/internals/fabric.md). Pure: the devices are passed in.
+//! Local and remote NIC selection for connections to a node (docs/internals/fabric.md). Pure: the devices are passed in.
 //!
-//! Each NIC of this host is paired with a device of the node, and each GPU gets its share of the NICs that are nearest to
-//! it. The processes of a host reach the same result without communication, because all see the same PCI tree.
+//! Each local NIC is paired with a device on the node, and each GPU gets its share of the NICs that are nearest to it. All
+//! processes on a host reach the same result without communication, because they see the same PCI tree.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,12 +13,12 @@ use std::sync::Arc;
 use crate::drivers::verbs::{RailPosition, RdmaPort};
 use crate::topology::{Locality, Proximity};
 
-/// Maximum number of devices of one node that are used: eight NICs with eight planes each.
+/// Maximum number of devices used per node: eight NICs with eight planes each.
 pub(super) const RAILS_MAX: usize = 64;
 /// The number of NICs for a process without a GPU, whose CPU copies less than they carry. A GPU may use as many at any rate.
 const NICS_IN_USE: usize = 2;
-/// The rate of a GPU's bus. A GPU uses further devices, such as the planes of its NIC, until they reach that rate together.
-/// Each one beyond would cost every node a queue pair without any gain.
+/// A GPU's bus bandwidth. A GPU uses additional devices, such as its NIC's planes, until they reach that rate together. Each
+/// further device would cost every node a queue pair without any gain.
 const GPU_GBIT_PER_S: u32 = 800;
 /// Maximum number of devices for one GPU.
 const PLANES_MAX: usize = 8;
@@ -28,10 +28,10 @@ const SPARE_NICS_MAX: usize = 3;
 /// GPU while all eight load (docs/internals/fabric.md).
 const LOOPBACK_GBIT_PER_S_MIN: usize = 200;
 
-/// The two ends of an RDMA connection to a node.
+/// The local and remote endpoints for an RDMA connection to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RdmaRoute {
-    /// The IP address or GID of the device of this host; `None` if the system's routes decide.
+    /// The local device's IP address or GID; `None` if the system's routing table decides.
     pub from: Option<IpAddr>,
     /// `host:port` of the node's device.
     pub to: Arc<str>,
@@ -93,11 +93,11 @@ struct NearestNics {
     positions: Vec<usize>,
 }
 
-/// Plans the routes from this host's `nics` to a node whose devices have the addresses `targets`. The result begins with
-/// the routes to use, followed by spare routes that replace them after a failure.
+/// Plans the routes from this host's `nics` to a node whose devices have the addresses `targets`. The result starts with the
+/// routes to use, followed by spare routes that replace them after a failure.
 ///
-/// The routes to use start at the NICs nearest to `gpus`, the GPUs of this process. `host_gpus` are all GPUs of the host,
-/// among which the NICs are shared. Without a GPU whose location is known, the number `spread` selects the NICs.
+/// The routes to use start at the NICs nearest to `gpus`, this process's GPUs. `host_gpus` are all GPUs on the host, among
+/// which the NICs are shared. Without a GPU whose location is known, the number `spread` selects the NICs.
 pub(super) fn plan_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -156,9 +156,9 @@ fn fastest_route_in_subnet(pairings: &[Pairing<'_>]) -> Option<RdmaRoute> {
     Some(route_of(pairings, fastest, 0))
 }
 
-/// Chooses the NICs to connect from, and returns their positions in `pairings`. These are the NICs that fall to `gpus`
-/// when all `host_gpus` share them. If there are none, up to [`NICS_IN_USE`] NICs are chosen, beginning at the
-/// position `spread`. `pairings` must not be empty, and neither is the result.
+/// Chooses the NICs to connect from, and returns their positions in `pairings`. These are the NICs assigned to `gpus` when
+/// all `host_gpus` share them. If there are none, up to [`NICS_IN_USE`] NICs are chosen, starting at position `spread`.
+/// `pairings` must not be empty, and neither is the result.
 fn choose_nics_in_use(
     pairings: &[Pairing<'_>],
     gpus: &[Locality],
@@ -184,8 +184,8 @@ fn choose_nics_in_use(
 /// Chooses up to [`SPARE_NICS_MAX`] NICs that replace those `in_use` after a failure, and returns their positions in
 /// `pairings`. NICs in a subnet of the node come first, and then those nearest to `gpus`.
 fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Locality]) -> Vec<usize> {
-    // The list begins after the first NIC in use, and the sort is stable. GPUs that use different NICs thus prefer
-    // different spares among equally near NICs.
+    // The list starts after the first NIC in use, and the sort is stable. GPUs that use different NICs thus prefer different
+    // spares among equally near NICs.
     let nic_count = pairings.len();
     let from_first_in_use = (0..nic_count).map(|step| (in_use[0] + step) % nic_count);
     let mut spares: Vec<usize> = from_first_in_use.filter(|position| !in_use.contains(position)).collect();
@@ -201,10 +201,10 @@ fn choose_spare_nics(pairings: &[Pairing<'_>], in_use: &[usize], gpus: &[Localit
 }
 
 /// Plans the routes on which `gpus` load blocks by RDMA from a node on this host, which listens at `targets`. Each route
-/// begins and ends at the same NIC, which is on the PCI switch of one of the GPUs.
+/// starts and ends at the same NIC, which is on the PCI switch of one of the GPUs.
 ///
-/// A GPU gets no route if its share of these NICs' bandwidth is less than a copy by CPUs reaches. The bandwidth is shared
-/// among the `host_gpus` that use a NIC. There are no spare routes, because shared memory replaces a route that fails.
+/// A GPU gets no route if its share of these NICs' bandwidth is less than a CPU copy achieves. The bandwidth is shared among
+/// the `host_gpus` that use a NIC. There are no spare routes, because shared memory replaces a route that fails.
 pub(super) fn plan_loopback_routes(
     nics: &[LocalNic],
     targets: &[SocketAddr],
@@ -218,7 +218,7 @@ pub(super) fn plan_loopback_routes(
         }
     }
     let candidates: Vec<&LocalNic> = listening.iter().map(|loopback| loopback.nic).collect();
-    // The position of a NIC is listed once for each GPU of the host that uses it.
+    // A NIC's position is listed once for each host GPU that uses it.
     let all_uses: Vec<usize> =
         host_gpus.iter().flat_map(|gpu| nics_on_switch(&candidates, *gpu, host_gpus)).collect();
 
@@ -258,8 +258,8 @@ fn nics_on_switch(nics: &[&LocalNic], gpu: Locality, host_gpus: &[Locality]) -> 
 /// Removes the devices that have at most half the rate of the host's rails, which are its NICs for traffic between GPUs.
 /// Devices without a known rate stay.
 ///
-/// The rails are taken to be the devices of one rate that together have the most bandwidth. Neither one faster NIC for
-/// storage nor several slow NICs for management are then mistaken for them.
+/// The rails are taken to be the same-rate devices that together have the most bandwidth. Neither one faster storage NIC nor
+/// several slow management NICs are then mistaken for them.
 pub(super) fn retain_fast<T>(devices: &mut Vec<T>, rate_of: impl Fn(&T) -> Option<u32>) {
     let mut bandwidth_by_rate: BTreeMap<u32, u32> = BTreeMap::new();
     for rate in devices.iter().filter_map(&rate_of) {
@@ -316,8 +316,8 @@ fn pair_address<'a>(nic: &'a LocalNic, address: NicAddress, targets: &[SocketAdd
     Some(Pairing { nic, from: address.ip, targets: best_targets.copied().collect(), is_in_subnet })
 }
 
-/// Returns the number of leading bits that a NIC's address and a target have in common, at most the length of the NIC's
-/// subnet prefix. Returns `None` if the target cannot be reached from this kind of address.
+/// Returns the number of leading bits that a NIC's address and a target have in common, at most the NIC's subnet prefix
+/// length. Returns `None` if the target cannot be reached from this kind of address.
 fn matching_bits(address: NicAddress, target: IpAddr) -> Option<u32> {
     let common_bits = match (address.ip, target) {
         (IpAddr::V4(own), IpAddr::V4(target)) => (own.to_bits() ^ target.to_bits()).leading_zeros(),
@@ -355,11 +355,11 @@ fn route_of(pairings: &[Pairing<'_>], position: usize, attempt: usize) -> RdmaRo
     RdmaRoute { from: Some(*from), to: target.to_string().into() }
 }
 
-/// Returns the positions in `nics` of the NICs that `gpu` should use. The result is empty if the
-/// GPU is not among `host_gpus`, which are all GPUs of the host.
+/// Returns the positions in `nics` of the NICs that `gpu` should use. The result is empty if the GPU is not among
+/// `host_gpus`, which are all GPUs on the host.
 ///
-/// A GPU uses the NICs that are nearest to it. GPUs with the same nearest NICs divide them among themselves in the order
-/// of the PCI bus, so that the processes of a host choose different NICs without communication.
+/// A GPU uses the NICs that are nearest to it. GPUs with the same nearest NICs divide them among themselves in PCI bus order,
+/// so that processes on one host choose different NICs without communication.
 fn nics_of_gpu(nics: &[&LocalNic], gpu: Locality, host_gpus: &[Locality]) -> Vec<usize> {
     let nearest = NearestNics::to(gpu, nics);
     if nearest.positions.is_empty() {
@@ -409,7 +409,7 @@ impl LocalNic {
 }
 
 impl RdmaRoute {
-    /// Returns the name of the device of this host, such as `mlx5_0`, if sysfs shows it.
+    /// Returns the local device's name, such as `mlx5_0`, if sysfs shows it.
     pub fn device_name(&self) -> Option<String> {
         RdmaPort::with_address(self.from?).map(|port| port.device_name)
     }

@@ -1,4 +1,4 @@
-//! The RDMA devices of this host that a client or a node may use. [`super::routes`] chooses among them for each node.
+//! The local RDMA devices that a client or a node may use. [`super::routes`] chooses among them for each node.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -26,7 +26,7 @@ const SCAN_DESCRIPTORS: usize = 8;
 /// The length of the subnet's prefix in a GID.
 const GID_PREFIX_BITS: u8 = 64;
 
-/// The RDMA devices of this host that a client or a node uses. Nodes without RDMA are reached over TCP.
+/// The local RDMA devices that a client or a node uses. Nodes without RDMA are reached over TCP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum RdmaDevices {
     /// No RDMA.
@@ -40,13 +40,13 @@ pub enum RdmaDevices {
     Names(DeviceNames),
 }
 
-/// Names of RDMA devices to use or to leave out, such as `mlx5_0,mlx5_1:1` or `^mlx5_8`. A number after a colon is a port.
+/// RDMA device names to include or exclude, such as `mlx5_0,mlx5_1:1` or `^mlx5_8`. A number after a colon is a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeviceNames {
     names: Vec<PortName>,
     /// The named devices are left out, and all others are used.
     is_exclusion: bool,
-    /// A name also selects the devices whose names begin with it.
+    /// A name also selects the devices whose names start with it.
     is_prefix: bool,
 }
 
@@ -63,14 +63,14 @@ struct PortName {
 enum NameMatching {
     /// Only the device with the whole name.
     Exact,
-    /// As for NCCL: all devices whose names begin with the name, unless `=` precedes the list.
+    /// As for NCCL: all devices whose names start with the name, unless `=` precedes the list.
     AsNccl,
 }
 
-/// The RDMA ports of this host at one moment.
+/// This host's RDMA ports at one point in time.
 pub struct HostPorts(Arc<[RdmaPort]>);
 
-/// The port with an address.
+/// The state of the port that has a given address.
 #[derive(Clone, Copy)]
 pub struct PortState<'a> {
     /// The name of the port's device.
@@ -85,7 +85,7 @@ impl HostPorts {
     /// Reads the ports from sysfs, which blocks the thread. [`RdmaDevices`] chooses among the result from now on.
     ///
     /// # Errors
-    /// The process is short of file descriptors, so that all ports would seem to be missing.
+    /// The process is low on file descriptors, so that all ports would seem to be missing.
     pub fn scan() -> io::Result<Self> {
         let spares: Vec<File> = (0..SCAN_DESCRIPTORS).map(|_| File::open("/")).collect::<io::Result<_>>()?;
         drop(spares);
@@ -100,12 +100,12 @@ impl HostPorts {
     }
 }
 
-/// The error for a text that selects no [`RdmaDevices`].
+/// The error for text that is not a valid [`RdmaDevices`] selection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("write `auto`, `off`, or device names or addresses with commas, such as mlx5_0,mlx5_1")]
 pub struct ParseDevicesError;
 
-/// The error for a variable, or a line in NCCL's files, that selects no [`RdmaDevices`].
+/// The error for a variable, or a line in NCCL's files, that is not a valid [`RdmaDevices`] selection.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{variable}={text:?} is invalid")]
 pub struct InvalidSelection {
@@ -114,8 +114,8 @@ pub struct InvalidSelection {
 }
 
 impl RdmaDevices {
-    /// Returns the result of [`Self::try_from_environment`]. An invalid value turns RDMA off, because blocks travel unencrypted,
-    /// and must not reach a network that the operator has meant to leave out.
+    /// Returns the result of [`Self::try_from_environment`]. An invalid value turns RDMA off, because blocks travel
+    /// unencrypted, and must not reach a network that the operator meant to exclude.
     pub fn from_environment() -> Self {
         Self::try_from_environment().unwrap_or_else(|error| {
             warn_once(format!("blocks use TCP, because {error}; in {RDMA_VARIABLE}, {ParseDevicesError}"));
@@ -137,7 +137,7 @@ impl RdmaDevices {
         names.map(Self::Names).ok_or(InvalidSelection { variable: NCCL_VARIABLE, text })
     }
 
-    /// Returns the device names in this selection that match no port of this host.
+    /// Returns the device names in this selection that match no port on this host.
     pub fn unknown_names(&self) -> Vec<&str> {
         match self {
             Self::Names(names) => names.unknown_names(&RdmaPort::all()),
@@ -145,8 +145,8 @@ impl RdmaDevices {
         }
     }
 
-    /// Returns the routes from the selected devices of this host to a node, the best first. `addresses` is the
-    /// comma-separated list of the node's RDMA addresses. The result is empty if RDMA is off, or cannot reach the node.
+    /// Returns the routes from the selected local devices to a node, best first. `addresses` is the comma-separated list of
+    /// the node's RDMA addresses. The result is empty if RDMA is off, or cannot reach the node.
     ///
     /// `gpus` are the GPUs whose blocks the connections carry, and the devices nearest to them are preferred. Without a
     /// GPU, the number `spread` selects the devices, so callers on one host should pass different numbers.
@@ -176,7 +176,7 @@ impl RdmaDevices {
     }
 
     /// Returns the routes to a node on this host, whose RDMA addresses are the comma-separated `addresses`. A route is
-    /// included only if its device loads blocks into one of the `gpus` faster than CPUs copy them from shared memory.
+    /// included only if its device loads blocks into any GPU in `gpus` faster than CPUs copy them from shared memory.
     pub fn loopback_routes(&self, addresses: &str, gpus: &[Locality]) -> RdmaRoutes {
         let targets: Vec<SocketAddr> =
             split_rdma_addresses(addresses).filter_map(|address| address.parse().ok()).collect();
@@ -184,8 +184,8 @@ impl RdmaDevices {
     }
 
     /// Returns the addresses at which a node listens if the operator has given the unspecified address `wildcard`. Each
-    /// selected device that is not slow contributes one address, with the port of `wildcard`: the GID of an InfiniBand
-    /// port, or else an IP address, preferably of the wildcard's family.
+    /// selected device that is not slow contributes one address, with the wildcard's port: an InfiniBand port's GID, or else
+    /// an IP address, preferably in the wildcard's family.
     pub fn listen_addresses(&self, wildcard: SocketAddr) -> Vec<SocketAddr> {
         let mut nics = self.nics();
         // Each NIC is represented by its first address, so the preferred ones move to the front.
@@ -313,7 +313,7 @@ impl DeviceNames {
         ports.iter().filter(|port| self.contains(port)).collect()
     }
 
-    /// Warns of each name that matches none of the ports, unless the host has no ports at all.
+    /// Warns about each name that matches no port, unless the host has no ports at all.
     fn warn_of_unknown_names(&self, ports: &[RdmaPort]) {
         if ports.is_empty() {
             return;
@@ -339,8 +339,8 @@ impl DeviceNames {
         self.names.iter().any(|name| self.matches(name, port))
     }
 
-    /// Whether one entry of the list names `port`: by the name of its device, or a prefix of that if the list allows
-    /// prefixes, and by its port number if the entry has one.
+    /// Whether a list entry matches `port`: by device name, or by name prefix if the list allows prefixes, and by port number
+    /// if the entry has one.
     fn matches(&self, name: &PortName, port: &RdmaPort) -> bool {
         let has_device = if self.is_prefix {
             port.device_name.starts_with(&name.device)
@@ -352,8 +352,8 @@ impl DeviceNames {
 }
 
 impl PortName {
-    /// Parses `DEVICE[:PORT[:RAIL[:PLANE]]]`, such as `mlx5_0:1`. The name of a device begins with a letter. An empty port or
-    /// -1 names all ports. The rail and the plane select nothing, and Hearth derives both from the addresses.
+    /// Parses `DEVICE[:PORT[:RAIL[:PLANE]]]`, such as `mlx5_0:1`. A device name starts with a letter. An empty port or -1
+    /// names all ports. The rail and the plane select nothing, and Hearth derives both from the addresses.
     fn parse(text: &str) -> Option<Self> {
         let mut fields = text.split(':');
         let device = fields.next()?;
@@ -378,8 +378,8 @@ pub fn split_rdma_addresses(addresses: &str) -> impl Iterator<Item = &str> {
     hearth_text::list::split(addresses).take(RAILS_MAX)
 }
 
-/// Returns as many of a node's RDMA addresses as it can advertise. They are in the order of the PCI bus, and are left out
-/// evenly, so that every GPU keeps a device.
+/// Trims a node's RDMA addresses to the number that it can advertise. They are in PCI bus order, and are dropped at even
+/// intervals, so that every GPU keeps a device.
 pub fn limit_rdma_addresses(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     let spaced = |count: usize| (0..count).map(move |turn| addresses[turn * addresses.len() / count]);
     let list_bytes = |count| spaced(count).map(|address| address.to_string().len() + 1).sum::<usize>();

@@ -1,7 +1,7 @@
-//! Transfers of blocks by RDMA devices: the node's device writes into the client's memory and reads from it.
+//! RDMA block transfers: the node's device writes into the client's memory and reads from it.
 //!
-//! The client exposes only memory of this library, which is registered once: its staging memory and the rings of its GPUs.
-//! A block counts only with the checksum of its copy from there. A node that accepts a connection exposes nothing.
+//! The client exposes only this library's memory, which is registered once: its staging memory and its GPU rings. A block is
+//! accepted only if the copy made from that memory passes its checksum. A node that accepts a connection exposes nothing.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -21,10 +21,11 @@ use crate::transport::GetItem;
 
 /// Shorter blocks in memory of the host are sent inside two or three messages, which is no more work than a transfer.
 const RDMA_TRANSFER_BYTES_MIN: usize = 16 << 10;
-/// A get that has waited this long for the ring of a GPU takes staging memory too. A slow node may hold all of the ring.
+/// A get that has waited this long for a GPU's ring also accepts staging memory, because a slow node may hold the entire
+/// ring.
 const RING_WAIT: Duration = Duration::from_millis(20);
 
-/// Memory of the client that the node of one connection may access.
+/// Client memory that a connection's node may access.
 pub(crate) struct ExposedMemory {
     device: Arc<RegisteredDevice>,
     withheld: WithheldMemory,
@@ -34,7 +35,7 @@ pub(crate) struct ExposedMemory {
     first_gpudirect_use: OnceLock<GpuDirectUse>,
 }
 
-/// The state of a GPU's paths when a connection began to use GPUDirect.
+/// The state of a GPU's paths when a connection started using GPUDirect.
 struct GpuDirectUse {
     paths: Arc<GpuPaths>,
     /// The bytes that GPUDirect had loaded until then, over all connections.
@@ -42,8 +43,8 @@ struct GpuDirectUse {
 }
 
 impl Drop for ExposedMemory {
-    /// Counts the connection as a failure of GPUDirect if no block has arrived by it since the first attempt. A NIC that
-    /// cannot reach the GPU ends each connection at its first write.
+    /// Counts the connection as a GPUDirect failure if no block has arrived by it since the first attempt. A NIC that cannot
+    /// reach the GPU breaks each connection at its first write.
     fn drop(&mut self) {
         let Some(GpuDirectUse { paths, loaded_bytes_before }) = self.first_gpudirect_use.get() else {
             return;
@@ -75,11 +76,11 @@ impl ExposedMemory {
         self.device.ring_of(gpu).is_some()
     }
 
-    /// Waits for the slots of registered memory into which the node's RDMA device will write the blocks of a get, and
-    /// stores each slot in the block's buffer.
+    /// Waits for the registered memory slots into which the node's RDMA device will write a get's blocks, and stores each
+    /// slot in the block's buffer.
     ///
     /// The call reserves slots in only one memory, a GPU's ring or the staging memory, and only as many as fit there
-    /// together. It takes them all at once, so that it holds no slot while it waits for others.
+    /// together. It takes them all together, so that it holds no slot while it waits for others.
     pub(crate) async fn reserve(&self, items: &mut [GetItem]) {
         // The first block decides between the ring of its GPU and the staging memory.
         let ring = items.first().and_then(|item| self.ring_for(&item.buffer)).cloned();
@@ -104,9 +105,9 @@ impl ExposedMemory {
         }
     }
 
-    /// Returns the buffers of `items` whose blocks need a slot in `ring`, or in the staging memory if `ring` is `None`.
-    /// That memory has `pool_bytes`, and the list ends before the first block that would not fit there together with the
-    /// earlier ones.
+    /// Returns the buffers in `items` whose blocks need a slot in `ring`, or in the staging memory if `ring` is `None`. That
+    /// memory has `pool_bytes`, and the list ends before the first block that would not fit there together with the earlier
+    /// ones.
     fn buffers_to_reserve<'a>(
         &self,
         items: &'a mut [GetItem],
@@ -134,8 +135,8 @@ impl ExposedMemory {
         buffers
     }
 
-    /// Waits for one slot of each length in `lens` in a GPU's ring. After [`RING_WAIT`] it also accepts slots in the
-    /// staging memory, because a slow node may hold all of the ring. Returns `None` if neither memory is large enough.
+    /// Waits for one slot per length in `lens` in a GPU's ring. After [`RING_WAIT`] it also accepts slots in the staging
+    /// memory, because a slow node may hold the entire ring. Returns `None` if neither memory is large enough.
     async fn wait_for_ring_or_staging(&self, ring: &Arc<Ring>, lens: &[usize]) -> Option<Vec<TransitMemory>> {
         let staging_after_wait = async {
             tokio::time::sleep(RING_WAIT).await;
@@ -203,7 +204,7 @@ impl ExposedMemory {
     }
 
     /// Remembers how many bytes GPUDirect has loaded into `gpu` when this connection first uses it. When the connection
-    /// ends, an unchanged count shows that GPUDirect has failed. Later calls do nothing.
+    /// closes, an unchanged count shows that GPUDirect has failed. Later calls do nothing.
     fn record_gpudirect_use(&self, gpu: &Gpu) {
         let paths = gpu.paths();
         self.first_gpudirect_use.get_or_init(|| GpuDirectUse {
@@ -212,9 +213,9 @@ impl ExposedMemory {
         });
     }
 
-    /// Returns the staging memory to which the payload of a put has to be copied, so that the node's RDMA device can read
-    /// it. Returns `None` if the payload is in registered memory already, if it is short enough to be sent as messages,
-    /// or if this end has no staging memory.
+    /// Returns the staging memory to which a put payload has to be copied, so that the node's RDMA device can read it.
+    /// Returns `None` if the payload is in registered memory already, if it is short enough to be sent as messages, or if
+    /// this side has no staging memory.
     pub(crate) fn staging_for(&self, payload: &[u8]) -> Option<&Arc<StagingMemory>> {
         if payload.len() < RDMA_TRANSFER_BYTES_MIN || self.remote_payload(payload).is_some() {
             return None;
@@ -254,13 +255,13 @@ impl RdmaTransfers {
         Self { channel: Arc::clone(channel) }
     }
 
-    /// Returns the addresses of both ends of the connection.
+    /// Returns both endpoint addresses.
     pub(crate) fn ends(&self) -> Option<RdmaEnds> {
         self.channel.pair().ends()
     }
 
-    /// Starts to write `payload` to the client's memory, and drops it when the write has ended. Frames that are written
-    /// later arrive after the payload.
+    /// Starts writing `payload` to the client's memory, and drops it when the write completes. Frames that are written later
+    /// arrive after the payload.
     ///
     /// *Errors*: returns the payload if the device cannot register it. The caller then sends it as messages.
     pub(crate) fn write_block<P: AsRef<[u8]> + Send + 'static>(
@@ -277,8 +278,8 @@ impl RdmaTransfers {
         })
     }
 
-    /// Waits until a write of [`Self::write_block`] has ended and its payload was dropped. If that has happened since the
-    /// last wait, the call returns at once.
+    /// Waits until a write from [`Self::write_block`] has completed and its payload is dropped. If that has happened since
+    /// the last wait, the call returns immediately.
     ///
     /// *Cancel safety*: no notification is lost.
     pub(crate) async fn wait_for_write(&self) {

@@ -1,4 +1,4 @@
-//! Client-side state of a connection's requests, and the verification of answers, without I/O.
+//! Client-side request state and response verification for a connection, without I/O.
 //!
 //! The session reads no clock and no socket. The caller passes frames as values and the time as an argument, and each
 //! request's [`OutcomeSink`] receives the outcomes. Every transport uses the session, so that one place enforces
@@ -26,8 +26,8 @@ use request::{
     AdmissionCriteria, ExpectedReply, OpenRequest, PendingBlock, PendingGet, refused_get, refused_put,
 };
 
-/// Period over which a server counts the answered blocks of a connection to measure its rate. The client shares the
-/// value, because the server's reason for refusing a get lasts until it has measured another rate.
+/// Period over which a server counts a connection's block responses to measure its rate. The client shares the value, because
+/// the server's reason for refusing a get lasts until it has measured another rate.
 pub(crate) const RATE_WINDOW_MS: u64 = 20;
 
 /// Receives the outcomes of one request.
@@ -36,17 +36,17 @@ pub trait OutcomeSink {
     fn deliver(&self, outcome: RequestOutcome);
 }
 
-/// An answer that the protocol does not allow. The transport closes the connection, because the peer is faulty.
+/// A response that the protocol does not allow. The transport closes the connection, because the peer is faulty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ProtocolViolation {
-    /// The answer refers to a request that was never sent.
+    /// The response refers to a request that was never sent.
     #[error("the peer responded to request {0}, which was never sent")]
     UnknownRequest(u64),
-    /// The type of the answer does not fit the request.
+    /// The response type does not match the request.
     #[error("the peer's response to request {0} has the wrong type")]
     WrongKind(u64),
-    /// The answer refers to a block that the request does not have, or that was answered before.
+    /// The response refers to a block that is not in the request, or that already has a response.
     #[error("the peer sent an unexpected response for block {index} of request {request_id}")]
     UnexpectedBlock {
         request_id: u64,
@@ -60,12 +60,12 @@ pub enum ProtocolViolation {
         /// Index of the block.
         index: u32,
     },
-    /// The answer has another number of keys than the request.
+    /// The response and the request have different key counts.
     #[error("the peer's response to request {0} has the wrong number of keys")]
     WrongCount(u64),
 }
 
-/// How the transport handles the payload of a block.
+/// How the transport handles a block's payload.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "the caller destructures it at once")]
 pub enum PayloadAction {
@@ -126,23 +126,23 @@ impl IncomingBlock {
         self.len as usize
     }
 
-    /// Returns the deadline of the request. After it, the transport may drop this block half filled, and discard the
-    /// rest of the payload.
+    /// Returns the request's deadline. After it, the transport may drop this block half filled, and discard the rest of the
+    /// payload.
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 }
 
-/// State machine of all open requests of one connection.
+/// The state machine for all open requests on one connection.
 ///
-/// Its methods are of three kinds:
+/// Its methods fall into three groups:
 ///
 /// - `open_get`, `open_put`, `open_contains`, `open_remove`, `open_demote` and `open_retain` start a request. They return
 ///   the frame to send. For a put, the caller sends each block for which [`Session::awaits_put`] is true.
-/// - The `handle_` methods and [`Session::finish_block`] take answers of the peer, and deliver outcomes to the sinks of
-///   the requests. After an error, the caller closes the connection.
+/// - The `handle_` methods and [`Session::finish_block`] process the peer's responses, and deliver outcomes to the requests'
+///   sinks. After an error, the caller closes the connection.
 /// - [`Session::abandon`] completes one request, and [`Session::end`] all of them. The caller must call `end` when the
-///   connection has ended.
+///   connection has closed.
 pub struct Session<R> {
     next_id: u64,
     requests: HashMap<u64, OpenRequest<R>>,
@@ -193,11 +193,11 @@ impl<R: OutcomeSink> Session<R> {
         request_id
     }
 
-    /// Opens a get, and returns its id and the frame that the caller has to send. `expected` is the incarnation of the
-    /// node that must answer, or zero for any. `sink` receives one outcome for each of `items`.
+    /// Opens a get, and returns its id and the frame that the caller has to send. `expected` is the node incarnation that
+    /// must respond, or zero for any. `sink` receives one outcome per entry in `items`.
     ///
     /// # Errors
-    /// The completions of all blocks, if the request is refused or has no blocks.
+    /// Completions for all blocks, if the request is refused or has no blocks.
     pub fn open_get(
         &mut self,
         items: Vec<GetItem>,
@@ -241,19 +241,19 @@ impl<R: OutcomeSink> Session<R> {
     /// Whether the peer would refuse a get with these properties as overloaded, because it has just refused a get that
     /// needed no more. The session then fails the get without sending it.
     fn expects_refusal_of(&self, criteria: &AdmissionCriteria) -> bool {
-        // The peer refused because of earlier requests. Once none of them is open, it has time again.
+        // The peer refused because of earlier requests. Once they have all completed, it has capacity again.
         if self.requests.is_empty() {
             return false;
         }
         self.last_refusal.is_some_and(|refused| refused.implies_refusal_of(criteria))
     }
 
-    /// Opens a put, and returns its id. `sink` receives one outcome for each of `items`. Blocks that the peer cannot
-    /// accept, such as those longer than `block_bytes_max`, fail at once. The caller sends each other block, as long as
+    /// Opens a put, and returns its id. `sink` receives one outcome per entry in `items`. Blocks that the peer cannot accept,
+    /// such as those longer than `block_bytes_max`, fail immediately. The caller sends every remaining block, as long as
     /// [`Session::awaits_put`] is true for it.
     ///
     /// # Errors
-    /// The completions of all blocks, if the request is refused.
+    /// Completions for all blocks, if the request is refused.
     pub fn open_put(
         &mut self,
         items: &[PutItem],
@@ -313,8 +313,7 @@ impl<R: OutcomeSink> Session<R> {
         Ok((request_id, Body::Remove(request)))
     }
 
-    /// Starts a `Demote` and returns its id and the frame to send. The node answers it in the same format as a
-    /// `Remove`.
+    /// Starts a `Demote` and returns its id and the frame to send. The node responds in the same format as for a `Remove`.
     ///
     /// # Errors
     /// The status with which the request is refused.
@@ -330,8 +329,7 @@ impl<R: OutcomeSink> Session<R> {
         Ok((request_id, Body::Demote(request)))
     }
 
-    /// Starts a `Retain` and returns its id and the frame to send. The node answers it in the same format as a
-    /// `Remove`.
+    /// Starts a `Retain` and returns its id and the frame to send. The node responds in the same format as for a `Remove`.
     ///
     /// # Errors
     /// The status with which the request is refused.
@@ -364,14 +362,14 @@ impl<R: OutcomeSink> Session<R> {
         Ok((request_id, KeysRequest { deadline_ms: remaining_ms(now, deadline), keys }))
     }
 
-    /// Whether a block of a put still awaits its answer, and therefore has to be sent.
+    /// Whether a put block still awaits its response, and therefore has to be sent.
     pub fn awaits_put(&self, request_id: u64, index: u32) -> bool {
         let Some(request) = self.requests.get(&request_id) else { return false };
         let ExpectedReply::Put(awaited) = &request.reply else { return false };
         awaited.get(index as usize) == Some(&true)
     }
 
-    /// Whether the connection has ended. Every later request is refused.
+    /// Whether the connection has closed. Every later request is refused.
     pub fn has_ended(&self) -> bool {
         self.end_status.is_some()
     }
@@ -382,12 +380,11 @@ impl<R: OutcomeSink> Session<R> {
         self.requests.len()
     }
 
-    /// Verifies the peer's answer for one block of a get, and returns what the transport does with the block's
+    /// Verifies the peer's response for one block in a get, and returns what the transport does with the block's
     /// `payload_len` bytes.
     ///
-    /// If the answer is valid and has the block, the transport gets the caller's buffer to receive the payload. Otherwise
-    /// the block completes with an error here, and the payload is discarded. An answer to an abandoned get is discarded
-    /// too.
+    /// If the response is valid and has the block, the transport gets the caller's buffer to receive the payload. Otherwise
+    /// the block completes with an error here, and the payload is discarded. A response to an abandoned get is discarded too.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -413,8 +410,8 @@ impl<R: OutcomeSink> Session<R> {
             return Err(ProtocolViolation::Oversize { request_id, index });
         }
 
-        // The node's RDMA device writes a block before the answer, or not at all, so the registered memory needs no
-        // further protection.
+        // The node's RDMA device writes a block before the response, or not at all, so the registered memory needs no further
+        // protection.
         let transit = item.buffer.transit().take().map(TransitSlot::into_memory);
         let mut buffer = std::mem::take(&mut item.buffer);
         match verify_answer(block, payload_len, item.key, get.expected) {
@@ -456,7 +453,7 @@ impl<R: OutcomeSink> Session<R> {
         self.complete_block(incoming, verified);
     }
 
-    /// Delivers the outcome of a block that was being received, unless its request has ended meanwhile.
+    /// Delivers the outcome of a block that was being received, unless its request has finished meanwhile.
     fn complete_block(&mut self, incoming: IncomingBlock, verified: Result<(), BlockStatus>) {
         let IncomingBlock { request_id, index, mut buffer, len, tier, generation, .. } = incoming;
         let Some(request) = self.requests.get_mut(&request_id) else { return };
@@ -489,7 +486,7 @@ impl<R: OutcomeSink> Session<R> {
         self.complete_block(incoming, Err(status));
     }
 
-    /// Takes the peer's answers for some blocks of a put, and delivers the outcome of each block. Answers to an abandoned
+    /// Processes the peer's responses for some blocks in a put, and delivers each block's outcome. Responses to an abandoned
     /// put are ignored.
     ///
     /// # Errors
@@ -518,7 +515,7 @@ impl<R: OutcomeSink> Session<R> {
         Ok(())
     }
 
-    /// Takes the answer to a `Contains`.
+    /// Processes the response to a `Contains`.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -540,7 +537,7 @@ impl<R: OutcomeSink> Session<R> {
         Ok(())
     }
 
-    /// Takes the answer to a `Remove`, a `Demote` or a `Retain`.
+    /// Processes the response to a `Remove`, a `Demote` or a `Retain`.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
@@ -562,8 +559,8 @@ impl<R: OutcomeSink> Session<R> {
         Ok(())
     }
 
-    /// Returns the open request that an answer refers to. Returns `None` if the request is no longer open, because an
-    /// answer may arrive after its request was abandoned. An id that was never used violates the protocol.
+    /// Returns the open request that a response refers to. Returns `None` if the request is no longer open, because a
+    /// response may arrive after its request was abandoned. An id that was never used violates the protocol.
     fn find_request(&mut self, request_id: u64) -> Result<Option<&mut OpenRequest<R>>, ProtocolViolation> {
         let was_opened = (1..self.next_id).contains(&request_id);
         if was_opened {
@@ -585,8 +582,8 @@ impl<R: OutcomeSink> Session<R> {
         self.withheld.contains_key(&request_id)
     }
 
-    /// Gives up a request, and returns an outcome with `status` for each part that is still unanswered. The sink does not
-    /// receive these outcomes, and later answers are discarded. Returns `None` if the request was complete already.
+    /// Abandons a request, and returns an outcome with `status` for each part that still awaits a response. The sink does not
+    /// receive these outcomes, and later responses are discarded. Returns `None` if the request was complete already.
     ///
     /// Registered memory that the peer's RDMA device may still write to is not reused until [`Session::handle_cancel`].
     pub fn abandon(&mut self, request_id: u64, status: BlockStatus) -> Option<Vec<RequestOutcome>> {
@@ -611,7 +608,7 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
-    /// Takes the peer's confirmation that it has stopped working on a request, and frees the registered memory that its
+    /// Processes the peer's confirmation that it has stopped working on a request, and frees the registered memory that its
     /// RDMA device could write to until now. Blocks that are still missing complete with `DeadlineExceeded`.
     ///
     /// # Errors
@@ -647,8 +644,8 @@ impl<R: OutcomeSink> Session<R> {
     }
 }
 
-/// Returns the status with which a block of a put fails without being sent, or `None` if the block is valid.
-/// `block_bytes_max` is the length of the longest block that the peer accepts.
+/// Returns the status with which a put block fails without being sent, or `None` if the block is valid. `block_bytes_max` is
+/// the largest block size that the peer accepts.
 fn put_item_refusal(item: &PutItem, block_bytes_max: usize) -> Option<BlockStatus> {
     if item.payload.is_empty() {
         return Some(BlockStatus::BadRequest);
@@ -663,8 +660,8 @@ fn put_item_refusal(item: &PutItem, block_bytes_max: usize) -> Option<BlockStatu
     None
 }
 
-/// Verifies that an answer announces the block with `key`, from the `expected` incarnation. Returns the tier of the
-/// block, or the status with which it fails. The checksum is verified later, when the payload has arrived.
+/// Verifies that a response announces the block with `key`, from the `expected` incarnation. Returns the block's tier, or the
+/// status with which it fails. The checksum is verified later, when the payload has arrived.
 fn verify_answer(
     block: &GetBlock,
     payload_len: u32,
@@ -675,21 +672,21 @@ fn verify_answer(
         return Err(block.status);
     }
 
-    // The node registered again between the request and the answer (INV-FENCE).
+    // The node registered again between the request and the response (INV-FENCE).
     let accepts_any_incarnation = expected.0 == 0;
     if !accepts_any_incarnation && block.incarnation != expected {
         return Err(BlockStatus::Stale);
     }
 
-    // Bytes of another block, or of a slot that was never written (INV-BYTES, INV-FENCE).
+    // Bytes from another block, or from a slot that was never written (INV-BYTES, INV-FENCE).
     if block.key != key || block.generation.0 == 0 || payload_len == 0 {
         return Err(BlockStatus::Corrupt);
     }
     block.tier.ok_or(BlockStatus::Corrupt)
 }
 
-/// Frees the memory of slots that the peer's RDMA device no longer writes to. Merely dropping a slot would withhold its
-/// memory until the connection ends.
+/// Frees the slots that the peer's RDMA device no longer writes to. Merely dropping a slot would withhold its memory until
+/// the connection closes.
 fn free_slots(slots: Vec<TransitSlot>) {
     for slot in slots {
         drop(slot.into_memory());
@@ -704,8 +701,8 @@ fn take_transit(outcome: &mut RequestOutcome) -> Option<TransitSlot> {
     }
 }
 
-/// Returns the milliseconds from `now` to `deadline`, for the `deadline_ms` of a frame. The result is at least 1, and at
-/// most the longest deadline of a call.
+/// Returns the milliseconds from `now` to `deadline`, for a frame's `deadline_ms`. The result is at least 1, and at most the
+/// maximum call deadline.
 pub fn remaining_ms(now: Instant, deadline: Instant) -> u32 {
     let left_ms = deadline.saturating_duration_since(now).as_millis();
     let stated_ms = left_ms.clamp(1, u128::from(CALL_DEADLINE_MS_MAX));

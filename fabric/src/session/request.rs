@@ -1,4 +1,4 @@
-//! State of one request: which of its parts still await an answer.
+//! Per-request state: which parts still await a response.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::transport::{GetCompletion, GetItem, PutCompletion};
 /// One block of a get.
 #[expect(clippy::large_enum_variant, reason = "every block begins as the large variant")]
 pub(super) enum PendingBlock {
-    /// No answer has arrived.
+    /// No response has arrived.
     Awaiting(GetItem),
     /// The transport has its buffer and is receiving the payload.
     Receiving,
@@ -21,17 +21,17 @@ pub(super) enum PendingBlock {
 }
 
 impl PendingBlock {
-    /// Begins to await a block. A reused buffer is cleared, so that it never shows an earlier block.
+    /// Starts waiting for a block. A reused buffer is cleared, so that it never shows an earlier block.
     pub(super) fn awaiting(mut item: GetItem) -> Self {
         item.buffer.clear();
         Self::Awaiting(item)
     }
 }
 
-/// A get, and the conditions that its answers have to meet.
+/// A get, and the conditions that its responses have to meet.
 pub(super) struct PendingGet {
     pub(super) blocks: Vec<PendingBlock>,
-    /// The incarnation that must answer, or zero for any.
+    /// The incarnation that must respond, or zero for any.
     pub(super) expected: Incarnation,
     pub(super) criteria: AdmissionCriteria,
 }
@@ -65,10 +65,10 @@ impl AdmissionCriteria {
     }
 }
 
-/// The expected reply, with the parts that were not answered yet.
+/// The expected reply, with the parts that are still pending.
 pub(super) enum ExpectedReply {
     Get(PendingGet),
-    /// For each block, whether it awaits its answer.
+    /// For each block, whether it awaits its response.
     Put(Vec<bool>),
     Contains {
         key_count: usize,
@@ -107,7 +107,7 @@ impl<R: OutcomeSink> OpenRequest<R> {
         self.sink.deliver(outcome);
     }
 
-    /// Ends the request and returns its missing outcomes, each with `status`.
+    /// Finishes the request and returns its missing outcomes, each with `status`.
     pub(super) fn into_unanswered(mut self, status: BlockStatus) -> Vec<RequestOutcome> {
         self.take_unanswered(status)
     }
@@ -138,7 +138,7 @@ impl<R: OutcomeSink> OpenRequest<R> {
     }
 }
 
-/// Returns the outcome of a block of a get that ends with `status`; `None` if the block has completed already.
+/// Returns the outcome for a get block that finishes with `status`; `None` if the block has already completed.
 fn unanswered_outcome(index: u32, pending: PendingBlock, status: BlockStatus) -> Option<RequestOutcome> {
     let buffer = match pending {
         PendingBlock::Awaiting(item) => item.buffer,
@@ -149,12 +149,12 @@ fn unanswered_outcome(index: u32, pending: PendingBlock, status: BlockStatus) ->
     Some(failed_get(index, buffer, status))
 }
 
-/// Returns the outcomes of all blocks of a get that is not sent.
+/// Returns the outcomes for all blocks in a get that is not sent.
 pub(super) fn refused_get(items: Vec<GetItem>, status: BlockStatus) -> Vec<RequestOutcome> {
     let mut outcomes = Vec::with_capacity(items.len());
     for (index, item) in (0..).zip(items) {
         let mut buffer = item.buffer;
-        // The node was never asked to write to a reserved slot, so that memory is free at once.
+        // The node was never asked to write to a reserved slot, so that memory is free immediately.
         *buffer.transit() = None;
         buffer.clear();
         outcomes.push(failed_get(index, buffer, status));
@@ -162,7 +162,7 @@ pub(super) fn refused_get(items: Vec<GetItem>, status: BlockStatus) -> Vec<Reque
     outcomes
 }
 
-/// Returns the outcomes of all blocks of a put that is not sent.
+/// Returns the outcomes for all blocks in a put that is not sent.
 pub(super) fn refused_put(block_count: usize, status: BlockStatus) -> Vec<RequestOutcome> {
     (0..).take(block_count).map(|index| failed_put(index, status)).collect()
 }

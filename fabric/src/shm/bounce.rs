@@ -1,12 +1,12 @@
 //! Bounce buffers: shared memory into which a node copies the blocks that a client on its host reads.
 //!
-//! The arena has the blocks of all namespaces, so with TLS a client maps a bounce buffer instead (INV-TENANT). Each connection
-//! has its own, apart from the client's staging memory, so that a late copy cannot reach memory of an engine.
+//! The arena holds blocks from all namespaces, so with TLS a client maps a bounce buffer instead (INV-TENANT). Each
+//! connection has its own, separate from the client's staging memory, so that a late copy cannot reach engine memory.
 //!
-//! A page counts as memory of the process that has touched it first, for as long as any process holds it. The client
-//! therefore fills the pages, and then seals the buffer, after which it cannot free them. The node writes only to pages that
-//! have the client's mark, because the kernel may drop a page of zeros. Bounce buffers thus cost a node no memory, and need no
-//! quota (INV-LEAK).
+//! A page is charged to the process that first touched it, for as long as any process holds it. The client therefore fills
+//! the pages, and then seals the buffer, after which it cannot free them. The node writes only to pages that have the
+//! client's mark, because the kernel may drop an all-zero page. Bounce buffers thus cost a node no memory, and need no quota
+//! (INV-LEAK).
 
 use std::io;
 use std::ops::Range;
@@ -81,8 +81,8 @@ impl BounceBuffer {
         self.memory.memfd()
     }
 
-    /// Reserves space for a block of `len` bytes. Returns `None` if the buffer has none, or if the client has not allocated
-    /// the pages of that space yet.
+    /// Reserves space for a `len`-byte block. Returns `None` if the buffer has none, or if the client has not allocated those
+    /// pages yet.
     pub(super) fn reserve(&mut self, len: usize) -> Option<BounceSpace> {
         let space = self.memory.try_allocate(len)?;
         let offset = self.memory.offset_of(space.as_ref()).expect("the space is a part of the buffer");

@@ -1,4 +1,4 @@
-//! The client's mappings of the arenas of nodes on the same host.
+//! The client's arena mappings for nodes on the same host.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -21,7 +21,7 @@ use super::staging::StagingMemory;
 
 /// The socket of a client that has not exchanged memory with its node yet.
 pub(crate) struct ShmRequest {
-    /// If the node answers after the deadline, its arena would wait for ever in a child's copy of the socket. The field
+    /// If the node responds after the deadline, its arena would wait forever in a child's copy of the socket. The field
     /// precedes the socket, so that it is dropped first.
     _close_on_fork: CloseOnFork,
     stream: Arc<UnixStream>,
@@ -42,8 +42,8 @@ impl ShmRequest {
         self.stream.async_io(Interest::READABLE, || self.try_map_memory(arenas)).await
     }
 
-    /// Receives the descriptor of a node's arena or of a bounce buffer, maps it and closes the descriptor, while no thread can
-    /// fork. Fails with `WouldBlock` if the descriptor has not arrived.
+    /// Receives a node's arena descriptor or a bounce buffer descriptor, maps it and closes the descriptor, while no thread
+    /// can fork. Fails with `WouldBlock` if the descriptor has not arrived.
     fn try_map_memory(&self, arenas: &ArenaMappings) -> io::Result<ShmClient> {
         let fork_lock = ForkLock::acquire();
         let allocation_ended = CancellationToken::new();
@@ -101,24 +101,24 @@ impl ArenaMappings {
     }
 }
 
-/// The arena of the node of one connection, or the bounce buffer that stands for it on a connection with TLS.
+/// The connected node's arena, or the bounce buffer that replaces it on a TLS connection.
 pub(crate) struct ShmClient {
-    /// `None` after the connection has ended, because a mapping keeps the memory of a stopped node allocated.
+    /// `None` after the connection has closed, because a mapping keeps a stopped node's memory allocated.
     arena: RwLock<Option<Arc<Mapping>>>,
     /// Cancelled when the pages of a bounce buffer exist or cannot be allocated, and from the start for an arena.
     allocation_ended: CancellationToken,
 }
 
 impl ShmClient {
-    /// Waits until this client no longer allocates the pages of a bounce buffer.
+    /// Waits until this client has stopped allocating the bounce buffer's pages.
     pub(crate) async fn wait_for_pages(&self) {
         self.allocation_ended.cancelled().await;
     }
 
-    /// Returns a handle for the bytes of a block that the node has leased in its arena, without copying them. The lease
-    /// expires `hold_ms` after `deadline`, the deadline of the get. Dropping the handle queues the lease in `returns`.
+    /// Returns a handle to a block that the node has leased in its arena, without copying its bytes. The lease expires
+    /// `hold_ms` after `deadline`, the get's deadline. Dropping the handle queues the lease in `returns`.
     ///
-    /// Returns `None` if the block does not lie within the arena, or if the connection has ended.
+    /// Returns `None` if the block does not lie within the arena, or if the connection has closed.
     pub(crate) fn read_lease(
         &self,
         leased: &LeasedBlock,

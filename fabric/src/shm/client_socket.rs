@@ -1,7 +1,7 @@
-//! The node's end of a Unix socket, which the descriptors of a hostile client cannot block.
+//! The node side of a Unix socket, which a hostile client's descriptors cannot block.
 //!
 //! A client can attach descriptors to any bytes. The thread that reads these bytes, or closes the socket with them, also
-//! closes the descriptors, which can take for ever. The node therefore inspects all bytes with `MSG_PEEK` before it reads
+//! closes the descriptors, which can take forever. The node therefore inspects all bytes with `MSG_PEEK` before it reads
 //! them, which closes nothing, and leaves everything suspect to the [`Closer`].
 //!
 //! *Source*: unix(7).
@@ -21,8 +21,8 @@ use super::closer::Closer;
 /// Descriptors that may wait for the [`Closer`] before the listener pauses. Each open connection can add a few more.
 const UNCLOSED_COUNT_MAX: usize = 256;
 
-/// A connected or listening socket in which descriptors of clients may wait. Dropping it ends the connection at once, and
-/// never blocks.
+/// A connected or listening socket that may hold queued client descriptors. Dropping it closes the connection immediately,
+/// and never blocks.
 pub(crate) struct ClientSocket<T: AsFd + Send + 'static = UnixStream> {
     /// `None` only while the socket is dropped or moved.
     socket: Option<T>,
@@ -69,7 +69,7 @@ impl ClientListener {
         }
     }
 
-    /// Shortens the backlog during a pause. The kernel then refuses clients at once, so that they use the network.
+    /// Shortens the backlog during a pause. The kernel then refuses clients immediately, so that they use the network.
     fn set_paused(&self, is_paused: bool) -> io::Result<()> {
         let was_paused = self.is_paused.swap(is_paused, Ordering::Relaxed);
         if is_paused && !was_paused {
@@ -158,7 +158,7 @@ impl<T: AsFd + Send + 'static> AsFd for ClientSocket<T> {
 impl<T: AsFd + Send + 'static> Drop for ClientSocket<T> {
     fn drop(&mut self) {
         let Some(socket) = self.socket.take() else { return };
-        // Nothing arrives after this call, which fails only if the connection has ended already.
+        // Nothing arrives after this call, which fails only if the connection is already closed.
         let _has_ended = shutdown(&socket, Shutdown::Both);
         // Descriptors wait only together with bytes. A listener cannot count the bytes of its waiting connections.
         let is_empty = rustix::io::ioctl_fionread(&socket) == Ok(0);

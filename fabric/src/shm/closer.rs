@@ -1,9 +1,9 @@
-//! The thread that closes the descriptors of clients, which must never block a thread that serves.
+//! The thread that closes client descriptors, so that they never block a serving thread.
 //!
-//! Closing the last descriptor of a file can take very long. A TCP socket with `SO_LINGER` waits for its peer, a file of FUSE
-//! waits for its daemon, and shared memory frees its pages.
+//! Closing a file's last descriptor can take very long. A TCP socket with `SO_LINGER` waits for its peer, a FUSE file waits
+//! for its daemon, and shared memory frees its pages.
 //!
-//! *Source*: socket(7), and `sk_stream_wait_close` in net/core/stream.c of the kernel.
+//! *Source*: socket(7), and `sk_stream_wait_close` in the kernel's net/core/stream.c.
 #![allow(unsafe_code)] // Sends a signal to a thread.
 
 use std::any::Any;
@@ -17,12 +17,12 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// Time after which a close is interrupted. A signal ends the wait of a socket, and does not affect other files.
+/// Time after which a close is interrupted. A signal interrupts a socket's wait, and does not affect other files.
 const INTERRUPT_INTERVAL: Duration = Duration::from_millis(10);
 /// The signal that interrupts a close. Processes ignore it by default, so a handler takes nothing away from them.
 const INTERRUPT_SIGNAL: i32 = libc::SIGURG;
 
-/// A handle of the thread, which ends after the last clone was dropped.
+/// A handle to the thread, which exits after the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct Closer {
     /// The listener bounds this queue by [`Closer::unclosed_count`].

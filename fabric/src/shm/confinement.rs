@@ -1,7 +1,7 @@
-//! The exclusion of blocks from core files and child processes (INV-TENANT).
+//! Excludes blocks from core files and child processes (INV-TENANT).
 //!
-//! The kernel excludes a mapping on request. Linux has no such request for a descriptor, and a descriptor keeps shared
-//! memory allocated and readable. Handlers of `fork` therefore close these descriptors in the child.
+//! The kernel excludes a mapping on request. Linux has no such request for a descriptor, and a descriptor keeps shared memory
+//! allocated and readable. `fork` handlers therefore close these descriptors in the child.
 //!
 //! *Source*: madvise(2), pthread_atfork(3).
 #![allow(unsafe_code)] // These system calls have no safe form.

@@ -1,4 +1,4 @@
-//! The messages of shared memory on the Unix socket, apart from frames and from TLS.
+//! Shared memory setup messages on the Unix socket, outside frames and TLS.
 //!
 //! ```text
 //! client                                  node
@@ -8,8 +8,8 @@
 //!   │◄─ magic, its arena or bounce buffer ──┤
 //! ```
 //!
-//! A descriptor follows the authentication of its receiver. Its sender has waited for the previous message, so that no read
-//! of frames can take the descriptor by accident.
+//! A descriptor is sent only after its receiver has authenticated. The sender has waited for the previous message, so that no
+//! frame read can consume the descriptor by accident.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -68,7 +68,7 @@ pub(crate) async fn receive_preface(socket: &ClientSocket) -> io::Result<Option<
     Ok(if numa_node == NO_NUMA_NODE { None } else { Some(numa_node) })
 }
 
-/// Sends the descriptor of a client's staging memory, or of a node's arena, to the other end.
+/// Sends the descriptor for a client's staging memory or a node's arena to the peer.
 pub(super) async fn send_memory(stream: &UnixStream, memory: BorrowedFd<'_>) -> io::Result<()> {
     let sent_bytes = stream.async_io(Interest::WRITABLE, || try_send(stream, &MAGIC, memory)).await?;
     check_whole(sent_bytes, &MAGIC)
@@ -100,10 +100,10 @@ fn try_send(stream: &UnixStream, message: &[u8], memory: BorrowedFd<'_>) -> io::
     Ok(sendmsg(stream, &[IoSlice::new(message)], &mut control, SendFlags::NOSIGNAL)?)
 }
 
-/// Receives the descriptor of a client's staging memory.
+/// Receives a client's staging memory descriptor.
 ///
-/// *Errors*: `InvalidData` unless the client sends exactly one descriptor, of shared memory. Reading or closing any other
-/// file might never end.
+/// *Errors*: `InvalidData` unless the client sends exactly one descriptor and it refers to shared memory. Reading or closing
+/// any other file might block forever.
 pub(super) async fn receive_client_memory(socket: &ClientSocket) -> io::Result<ClientFile> {
     loop {
         match try_receive_client_memory(socket) {

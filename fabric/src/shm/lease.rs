@@ -15,8 +15,8 @@ pub(crate) struct LeasedBytes {
     arena: Arc<Mapping>,
     offset: usize,
     len: usize,
-    /// The node does not change the bytes before this time, unless this end of the connection is closed. The node's own
-    /// time is later, because it counts from the arrival of the request.
+    /// The node does not change the bytes before this time, unless the client closes the connection. The node's own expiry
+    /// time is later, because it counts from the request's arrival.
     expires_at: Instant,
     lease_id: u64,
     returns: Arc<LeaseReturns>,
@@ -50,7 +50,7 @@ impl LeasedBytes {
         self.arena.bytes(self.offset, self.len).expect("`new` has verified the range")
     }
 
-    /// Whether the lease has not ended, so that the bytes were valid until now (INV-FENCE).
+    /// Whether the lease is still valid, so that the bytes were valid until now (INV-FENCE).
     pub(crate) fn is_current(&self) -> bool {
         // Without the fence, an arm64 processor may read the bytes after it has checked the lease.
         std::sync::atomic::fence(Ordering::Acquire);
@@ -91,8 +91,8 @@ impl LeaseReturns {
         }
     }
 
-    /// Ends all leases. This must happen before the node can detect the end of the connection, because it then reuses
-    /// their memory.
+    /// Invalidates all leases. This must happen before the node can detect that the connection has closed, because it then
+    /// reuses their memory.
     pub(crate) fn close(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
     }

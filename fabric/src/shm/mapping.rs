@@ -15,10 +15,10 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
 use super::confinement::confine_pages;
 
-/// Bytes that one system call unmaps. The engine's calls of `mmap` wait for it, and it removes up to 8,192 entries of the
-/// page tables. A terabyte at once would take seconds.
+/// Bytes unmapped per system call. The engine's `mmap` calls wait for that call, which removes up to 8,192 page table
+/// entries. Unmapping a terabyte in one call would take seconds.
 const UNMAP_PIECE_BYTES: usize = 16 * HUGE_PAGE_BYTES;
-/// File system type of plain shared memory, which no full disk can affect. *Source*: `TMPFS_MAGIC` of linux/magic.h.
+/// File system type of plain shared memory, which no full disk can affect. *Source*: `TMPFS_MAGIC` in linux/magic.h.
 const TMPFS: i64 = 0x0102_1994;
 
 /// A shared mapping of a memfd, unmapped on drop. It is in no core file and no child process.
@@ -35,7 +35,7 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 /// Verifies that shared memory is sealed against shrinking, because reading a mapping beyond the end of its file would
-/// end this process. A node seals its arena against writes at the same time, so the check covers that seal too.
+/// terminate this process. A node seals its arena against writes at the same time, so the check covers that seal too.
 pub(super) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
     if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
@@ -66,13 +66,13 @@ impl Mapping {
         Self::map(memory, len, ProtFlags::READ)
     }
 
-    /// Maps the staging memory of a client for reading. Returns `None` if a mapping is not safe: the client could shrink
-    /// the memory during a read, it is not plain shared memory, or its size is out of bounds. The caller then reads it
-    /// with system calls.
+    /// Maps a client's staging memory for reading. Returns `None` if a mapping is not safe: the client could shrink the
+    /// memory during a read, it is not plain shared memory, or its size is out of bounds. The caller then reads it with
+    /// system calls.
     ///
     /// # Errors
-    /// Any error of the system. A descriptor that does not refer to shared memory, such as a pipe, is refused as well,
-    /// because a read from it might never end.
+    /// Any system error. A descriptor that does not refer to shared memory, such as a pipe, is refused as well, because a
+    /// read from it might block forever.
     pub(super) fn from_client(memory: BorrowedFd<'_>) -> io::Result<Option<Self>> {
         // Only shared memory has seals, so this call fails for every other kind of descriptor.
         let seals = fcntl_get_seals(memory)?;
@@ -182,8 +182,8 @@ impl Drop for Mapping {
         // references have borrowed `self`, and only one of the two calls below runs this closure.
         let unmap = move || unsafe { unmap_in_pieces(start..end) };
 
-        // Large memory is unmapped by a thread of its own. The last process that unmaps the arena of a stopped node also
-        // frees its pages, which takes long, and this thread may be the one that completes loads.
+        // Large memory is unmapped on a separate thread. The last process that unmaps a stopped node's arena also frees its
+        // pages, which is slow, and this thread may be the one that completes loads.
         let is_large = self.len > STAGING_BYTES_MAX;
         if is_large {
             let spawned = thread::Builder::new().name("hearth-unmap".to_owned()).spawn(unmap);

@@ -1,6 +1,6 @@
-//! Unix sockets of a host's nodes, in a folder where clients find them without configuration.
+//! Unix sockets for a host's nodes, in a directory where clients find them without configuration.
 //!
-//! A file beside each socket contains the control address of its node. The node locks that file while it runs.
+//! A file beside each socket contains its node's control address. The node locks that file while it runs.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read, Write};
@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 
-/// Environment variable with the folder, for nodes and clients; `off` disables shared memory.
+/// Environment variable that names the socket directory, for nodes and clients; `off` disables shared memory.
 pub const SOCKET_DIR_VARIABLE: &str = "HEARTH_SOCKET_DIR";
-/// Extension of the file with the control address, in place of that of the socket.
+/// Extension for the control address file, which replaces the socket's extension.
 const CONTROL_EXTENSION: &str = "control";
 /// Running nodes of one host that a client considers.
 const LOCAL_NODES_MAX: usize = 64;
 
-/// Returns the folder for the sockets of this host's nodes: the value of [`SOCKET_DIR_VARIABLE`], else a folder of the
-/// user's session, else `/run/hearth` for root. `None` if there is none of these.
+/// Returns the socket directory for this host's nodes: the value of [`SOCKET_DIR_VARIABLE`], else a directory in the user's
+/// session, else `/run/hearth` for root. `None` if none applies.
 pub fn default_socket_dir() -> Option<PathBuf> {
     if let Some(dir) = std::env::var_os(SOCKET_DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
         if dir.eq_ignore_ascii_case("off") {
@@ -36,7 +36,7 @@ pub fn default_socket_dir() -> Option<PathBuf> {
     None
 }
 
-/// Returns the socket path of the node whose block service has the address `data_address` (`host:port`).
+/// Returns the socket path for the node whose block service has the address `data_address` (`host:port`).
 pub fn socket_path(dir: &Path, data_address: &str) -> PathBuf {
     dir.join(format!("{data_address}.sock"))
 }
@@ -58,7 +58,7 @@ fn read_if_locked(path: &Path) -> Option<String> {
     io::read_to_string(file.take(NODE_TEXT_BYTES_MAX as u64)).ok()
 }
 
-/// The socket file of a node, and the file with its control address. Dropping this removes both.
+/// A node's socket file and control address file. Dropping this removes both.
 #[derive(Debug)]
 pub struct SocketFile {
     path: PathBuf,
@@ -69,11 +69,11 @@ impl SocketFile {
     /// Creates the Unix socket in `dir` for the node whose block service has the address `data_address`, and listens on
     /// it. Clients find `control_address` through [`local_control_addresses`].
     ///
-    /// The caller must listen at `data_address` already. No other running node can then own an existing socket file of
-    /// that name, so the file is replaced.
+    /// The caller must listen at `data_address` already. No other running node can then own an existing socket file with that
+    /// name, so the file is replaced.
     ///
     /// # Errors
-    /// Any error of the system: the folder cannot be created or written, or the path is too long for a socket.
+    /// Any system error: the directory cannot be created or written, or the path is too long for a socket.
     pub fn bind(dir: &Path, data_address: &str, control_address: &str) -> io::Result<(Self, UnixListener)> {
         // Without TLS, a process that can open the socket can read every block in the arena.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;

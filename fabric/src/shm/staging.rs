@@ -1,4 +1,4 @@
-//! Staging memory of a client, which nodes on its host, RDMA devices and GPUs access directly.
+//! A client's staging memory, which nodes on its host, RDMA devices and GPUs access directly.
 #![allow(unsafe_code)] // Returns mutable ranges of mapped memory.
 
 use std::io;
@@ -27,7 +27,7 @@ pub(crate) struct StagingMemory {
     pool: Arc<RangePool>,
 }
 
-/// Memory for a block that a node on this host, an RDMA device or a GPU can access directly, without a copy before.
+/// Memory for a block that a node on this host, an RDMA device or a GPU can access directly, without an intermediate copy.
 pub struct StagingBuf {
     memory: Arc<StagingMemory>,
     range: PoolRange,

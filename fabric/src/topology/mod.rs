@@ -1,5 +1,5 @@
-//! Location of memory and devices in a host with several sockets, as the system reports it. Transfers between distant
-//! parts share the links between the sockets with all other traffic.
+//! Memory and device locations in a multi-socket host, as the system reports them. Transfers between distant parts share the
+//! inter-socket links with all other traffic.
 
 mod numa;
 
@@ -12,7 +12,7 @@ pub(crate) use numa::NumaNode;
 /// Maximum number of bridges and devices in the path from a root complex. Each switch has two.
 const PCI_DEPTH_MAX: usize = 12;
 
-/// Location of memory or of a device, as far as it is known.
+/// A memory or device location, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Locality {
     numa_node: Option<NumaNode>,
@@ -35,7 +35,7 @@ pub enum Proximity {
     PcieBridges(usize),
 }
 
-/// A root complex of PCI Express, by the numbers of its first bus.
+/// A PCI Express root complex, identified by its first bus's numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PciRoot {
     domain: u32,
@@ -43,13 +43,13 @@ struct PciRoot {
 }
 
 impl Locality {
-    /// Returns the location of the memory page in which `bytes` begin.
+    /// Returns the location of the memory page in which `bytes` start.
     pub fn of_bytes(bytes: &[u8]) -> Self {
         Self::of_address(bytes.as_ptr())
     }
 
-    /// Returns the location of the memory at `address`. If the memory was never touched, this is the location of the
-    /// current thread, where the system would allocate it.
+    /// Returns the location of the memory at `address`. If the memory was never touched, this is the current thread's
+    /// location, where the system would allocate it.
     pub(crate) fn of_address(address: *const u8) -> Self {
         Self { numa_node: NumaNode::of_address(address), ..Self::default() }
     }
@@ -64,8 +64,8 @@ impl Locality {
         Self::of_sysfs_device(&Path::new("/sys/bus/pci/devices").join(address.to_lowercase()))
     }
 
-    /// Returns the locations of the NVIDIA GPUs of this host, in the order of the bus. A container sees all of them here, also
-    /// those that it may not use.
+    /// Returns the locations of this host's NVIDIA GPUs, in bus order. A container sees them all here, including those that
+    /// it may not use.
     pub fn of_all_gpus() -> &'static [Self] {
         static GPUS: LazyLock<Vec<Locality>> = LazyLock::new(|| {
             let Ok(devices) = read_dir("/sys/bus/pci/devices") else { return Vec::new() };
@@ -77,9 +77,9 @@ impl Locality {
         &GPUS
     }
 
-    /// Returns the location of the device to which a link in sysfs leads.
+    /// Returns the location of the device that a sysfs link points to.
     ///
-    /// *Source*: `Documentation/ABI/stable/sysfs-bus-pci` of the kernel, `numa_node`.
+    /// *Source*: `Documentation/ABI/stable/sysfs-bus-pci` in the kernel source, `numa_node`.
     fn of_sysfs_device(sysfs_link: &Path) -> Self {
         let numa_text = read_to_string(sysfs_link.join("numa_node")).unwrap_or_default();
         let numa_node = numa_text.trim().parse().ok().and_then(NumaNode::new);
@@ -103,7 +103,7 @@ impl Locality {
         self.numa_node.map(NumaNode::number)
     }
 
-    /// Whether both locations are devices below the same switch of PCI Express.
+    /// Whether both locations are devices below the same PCI Express switch.
     pub fn shares_switch_with(self, other: Self) -> bool {
         self.proximity(other) >= Proximity::PcieBridges(2)
     }

@@ -29,8 +29,8 @@ impl NumaNode {
         self.0
     }
 
-    /// Returns the NUMA node of the memory at `address`. If the memory was never touched, this is the NUMA node of the
-    /// current thread, where the system would allocate it. Returns `None` if the host has only one NUMA node.
+    /// Returns the NUMA node of the memory at `address`. If the memory was never touched, this is the current thread's NUMA
+    /// node, where the system would allocate it. Returns `None` if the host has only one NUMA node.
     pub(crate) fn of_address(address: *const u8) -> Option<Self> {
         if !has_multiple_nodes() {
             return None;
@@ -39,7 +39,7 @@ impl NumaNode {
     }
 }
 
-/// Whether the host has more than one NUMA node. The answer is read from sysfs once.
+/// Whether the host has more than one NUMA node. The result is read from sysfs once.
 fn has_multiple_nodes() -> bool {
     static HAS_MULTIPLE: OnceLock<bool> = OnceLock::new();
     *HAS_MULTIPLE.get_or_init(|| {

@@ -1,7 +1,7 @@
-//! The caller's handle of a request: its outcomes and its deadline.
+//! The caller's handle to a request: its outcomes and its deadline.
 //!
-//! The deadline timer is part of this handle, not of a task of the connection. A call therefore ends in time whatever
-//! the peer or the connection does (INV-DEADLINE).
+//! The deadline timer belongs to this handle, not to a connection task. A call therefore completes on time whatever the peer
+//! or the connection does (INV-DEADLINE).
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use tokio::time::Sleep;
 
 use super::{GetCompletion, PutCompletion, RequestOutcome};
 
-/// The client end of a connection, as its calls use it.
+/// The client side of a connection, as its calls use it.
 pub(crate) trait RequestTracker: Send + Sync {
     /// Gives up a request, and asks the peer to stop working on it unless it was complete. Returns an outcome with
     /// `status` for each part that was still unanswered.
@@ -24,7 +24,7 @@ pub(crate) trait RequestTracker: Send + Sync {
 /// A request in flight.
 pub(crate) struct Call {
     answers: mpsc::Receiver<RequestOutcome>,
-    /// Missing outcomes of a request that was abandoned; returned after `answers`.
+    /// Missing outcomes for an abandoned request; returned after `answers`.
     unanswered: VecDeque<RequestOutcome>,
     /// `None` once the request is closed.
     open: Option<OpenCall>,
@@ -49,9 +49,9 @@ impl Call {
         Self { answers, unanswered: VecDeque::new(), open: Some(OpenCall { request_id, tracker, timer }) }
     }
 
-    /// Creates the handle of a request that was refused before it was sent. The handle yields `outcomes`, and then ends.
+    /// Creates the handle for a request that was refused before it was sent. The handle yields `outcomes`, and then ends.
     pub(crate) fn completed(outcomes: Vec<RequestOutcome>) -> Self {
-        // The sender is dropped at once, so this channel yields nothing.
+        // The sender is dropped immediately, so this channel yields nothing.
         let (_, answers) = mpsc::channel(1);
         Self { answers, unanswered: outcomes.into(), open: None }
     }
@@ -93,7 +93,7 @@ impl Drop for Call {
     }
 }
 
-/// The blocks of a get, in the order in which they complete.
+/// A get's blocks, in completion order.
 ///
 /// *Cancel safety*: dropping the stream cancels the blocks that are missing.
 pub struct GetStream(pub(crate) Call);
@@ -110,7 +110,7 @@ impl GetStream {
     }
 }
 
-/// The blocks of a put, in the order in which they complete.
+/// A put's blocks, in completion order.
 ///
 /// *Cancel safety*: dropping the stream cancels the blocks that were not yet sent.
 pub struct PutStream(pub(crate) Call);

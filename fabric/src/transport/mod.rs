@@ -1,4 +1,4 @@
-//! Client API of the fabric: requests for blocks, and their results.
+//! The fabric's client API: block requests and their results.
 
 mod call;
 
@@ -15,7 +15,7 @@ use crate::buffer::BlockBuf;
 pub(crate) use call::{Call, RequestTracker};
 pub use call::{GetStream, PutStream};
 
-/// Identity and limits of the node at the other end of a connection.
+/// The connected node's identity and limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The node's id.
@@ -28,7 +28,7 @@ pub struct PeerInfo {
     pub block_bytes_max: usize,
 }
 
-/// One block of a get, with the buffer to receive it.
+/// One block in a get, with the buffer to receive it.
 #[derive(Clone, Debug)]
 pub struct GetItem {
     /// The block's key.
@@ -37,7 +37,7 @@ pub struct GetItem {
     pub buffer: BlockBuf,
 }
 
-/// Metadata of a block that was received and verified.
+/// Metadata for a received and verified block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockMetadata {
     /// The tier that the node read the block from.
@@ -48,13 +48,13 @@ pub struct BlockMetadata {
     pub len: usize,
 }
 
-/// Result of one block of a get.
+/// The result for one block in a get.
 #[derive(Debug)]
 pub struct GetCompletion {
     /// Index of the block in the request.
     pub index: u32,
-    /// The caller's buffer. It holds a block only if `result` is `Ok`. It has lost its memory if the block was being
-    /// received when the deadline passed or the connection ended.
+    /// The caller's buffer. It holds a block only if `result` is `Ok`. It has lost its memory if the block was being received
+    /// when the deadline passed or the connection closed.
     pub buffer: BlockBuf,
     /// Length of the block in bytes if the node reported it, else zero. After `BufferTooSmall` it is the capacity that
     /// the buffer needs.
@@ -63,7 +63,7 @@ pub struct GetCompletion {
     pub result: Result<BlockMetadata, BlockStatus>,
 }
 
-/// One block of a put.
+/// One block in a put.
 #[derive(Clone, Debug)]
 pub struct PutItem {
     /// The block's key.
@@ -79,13 +79,13 @@ pub struct PutItem {
     pub retention: Retention,
     /// Index of the block in its chain.
     pub depth: u32,
-    /// Namespace, purpose and rank of a copy that one node sends to another. `None` for a block of a client, whose
-    /// namespace follows from its identity.
+    /// Namespace, purpose and eviction rank for a node-to-node copy. `None` for a client's block, whose namespace follows
+    /// from the client's identity.
     pub copy_of: Option<CopyHead>,
-    /// True if the node is expected to store the block already. The connection then sends only the length of the payload,
-    /// and the block completes with `Miss` if the node lacks it. A copy with this flag completes with `BadRequest`.
+    /// True if the node is expected to have the block already. The connection then sends only the payload length, and the
+    /// block completes with `Miss` if the node does not have it. A copy with this flag completes with `BadRequest`.
     pub is_stored: bool,
-    /// Whether the client's own node has directed the block to another node, for lack of space.
+    /// Whether the client's local node has redirected the block to another node because it has no free space.
     pub is_overflow: bool,
 }
 
@@ -115,7 +115,7 @@ pub struct PutAck {
     pub existed: bool,
 }
 
-/// Result of one block of a put.
+/// The result for one block in a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutCompletion {
     /// Index of the block in the request.
@@ -125,7 +125,7 @@ pub struct PutCompletion {
     pub result: Result<PutAck, BlockStatus>,
 }
 
-/// Outcome of a request, or of one block of it.
+/// The outcome for a request, or for one block in it.
 #[derive(Debug)]
 pub enum RequestOutcome {
     /// One block of a get.
@@ -140,22 +140,21 @@ pub enum RequestOutcome {
     Failed(BlockStatus),
 }
 
-/// The client end of one connection to a node.
+/// The client side of one connection to a node.
 ///
-/// *Invariants*: every block of a request completes exactly once, at most 50 ms after the deadline (INV-DEADLINE).
-/// Bytes are delivered only after their key, generation and checksum were verified (INV-BYTES, INV-FENCE). No request
-/// is retried.
+/// *Invariants*: every block in a request completes exactly once, at most 50 ms after the deadline (INV-DEADLINE). Bytes are
+/// delivered only after their key, generation and checksum were verified (INV-BYTES, INV-FENCE). No request is retried.
 ///
 /// *Limits*: a request for more than `CHAIN_BLOCKS_MAX` blocks completes with `BadRequest`. A request beyond
 /// `CONNECTION_REQUESTS_MAX` open ones completes with `Overloaded`.
 ///
 /// All methods need a tokio runtime.
 pub trait Transport: Send + Sync {
-    /// Starts to get blocks from the node, and returns at once. The stream yields one completion for each of `items`,
+    /// Starts reading blocks from the node, and returns immediately. The stream yields one completion per entry in `items`,
     /// with its buffer.
     ///
-    /// `expected` is the node's incarnation under which the caller learned where the blocks are, or zero for any. If
-    /// the node has another incarnation, every block completes with `Stale`.
+    /// `expected` is the node's incarnation under which the caller learned where the blocks are, or zero for any. If the node
+    /// has a different incarnation, every block completes with `Stale`.
     ///
     /// *Cancel safety*: dropping the stream cancels the request at the node.
     fn get(
@@ -166,14 +165,14 @@ pub trait Transport: Send + Sync {
         deadline: Instant,
     ) -> GetStream;
 
-    /// Starts to store blocks on the node, and returns at once. The stream yields one completion for each of `items`.
+    /// Starts storing blocks on the node, and returns immediately. The stream yields one completion per entry in `items`.
     ///
-    /// A durable block waits for the node's disk until `deadline`, also if the node has no memory for it yet.
+    /// A durable block waits for the node's disk until `deadline`, even if the node has no memory for it yet.
     ///
     /// *Cancel safety*: dropping the stream cancels the blocks that were not yet sent. The others may be stored.
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream;
 
-    /// Returns the tiers of the node that hold each block, in the order of `keys`.
+    /// Returns the node's tiers that hold each block, in the order of `keys`.
     ///
     /// # Errors
     /// The [`BlockStatus`] of the whole request. Its kind states whether to retry, re-route, fix the request, or stop.
@@ -193,7 +192,7 @@ pub trait Transport: Send + Sync {
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<BlockStatus>, BlockStatus>> + Send;
 
-    /// Marks blocks of the node as no longer needed. Returns `Ok`, `Miss` or an error for each, in the order of `keys`.
+    /// Marks blocks on the node as no longer needed. Returns `Ok`, `Miss` or an error for each, in the order of `keys`.
     ///
     /// # Errors
     /// The [`BlockStatus`] of the whole request. Its kind states whether to retry, re-route, fix the request, or stop.
@@ -203,8 +202,8 @@ pub trait Transport: Send + Sync {
         deadline: Instant,
     ) -> impl Future<Output = Result<Vec<BlockStatus>, BlockStatus>> + Send;
 
-    /// Sets the retention of blocks. Returns for each the status of [`BlockService::retain`](crate::BlockService::retain),
-    /// in the order of `keys`.
+    /// Sets block retention. Returns each block's status from [`BlockService::retain`](crate::BlockService::retain), in the
+    /// order of `keys`.
     ///
     /// # Errors
     /// The [`BlockStatus`] of the whole request. Its kind states whether to retry, re-route, fix the request, or stop.
@@ -218,6 +217,6 @@ pub trait Transport: Send + Sync {
     /// Returns the identity and limits of the node.
     fn peer(&self) -> PeerInfo;
 
-    /// Whether the connection has ended. Every call then completes at once with an error.
+    /// Whether the connection has closed. Every call then fails immediately.
     fn is_closed(&self) -> bool;
 }

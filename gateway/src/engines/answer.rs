@@ -1,4 +1,4 @@
-//! The answer of an engine, which arrives as a stream of events or as one body.
+//! An engine's response, which arrives as an event stream or as one body.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -25,30 +25,30 @@ use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, has_more_
 
 /// Largest size of one server-sent event from an engine.
 const EVENT_BYTES_MAX: usize = 4 << 20;
-/// Largest size of an answer that is not streamed.
+/// Maximum size of a non-streaming response.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Limit of the JSON values in an answer that is not streamed. It allows 20,000 tokens with 20 alternatives each in `logprobs`.
+/// Maximum JSON values in a non-streaming response. It allows 20,000 tokens with 20 alternatives each in `logprobs`.
 const BODY_VALUES_MAX: usize = 4 * JSON_VALUES_MAX;
-/// Largest size of embeddings, which the gateway does not parse: 2,048 vectors of 4,096 numbers have 180 MB.
+/// Maximum size for embeddings, which the gateway does not parse: 2,048 vectors of 4,096 numbers have 180 MB.
 const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
-/// Memory up to which an answer that is not streamed needs no reservation, so that a full gateway loses no ordinary answer.
+/// A non-streaming response up to this size needs no memory reservation, so that a full gateway drops no ordinary response.
 const UNRESERVED_BYTES: usize = 1 << 20;
 /// Least free space in the buffer for each read of a body.
 const READ_BYTES: usize = 16 << 10;
-/// Limit of consecutive lines that add nothing to an answer, such as comments, empty events and unknown ones.
+/// Maximum consecutive lines that add nothing to a response, such as comments, empty events and unknown events.
 const EMPTY_LINES_MAX: u32 = 65_536;
-/// Time between two chunks of an answer after which an engine counts as failed. It does not apply before the first
-/// chunk, because the request may still wait in the engine's queue. It is long, because a parser may withhold reasoning
-/// or a tool call until its end. An engine that computes nothing is detected much sooner.
+/// Time between two response chunks after which an engine counts as failed. It does not apply before the first chunk, because
+/// the request may still wait in the engine's queue. It is long, because a parser may withhold reasoning or a tool call until
+/// it is complete. An engine that computes nothing is detected much sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
-/// Longest time for which the start of an answer is held back while it has no output, so that another engine can still
-/// take over. An engine that shuts down sends the role of the answer, and at once aborts the request.
+/// How long the start of a response is held back while it has no output, so that another engine can still take over. An
+/// engine that is shutting down sends the response's role, and then immediately aborts the request.
 const EMPTY_START_MAX: Duration = Duration::from_millis(100);
-/// Limit of the chunks without output that are held back at the start of an answer. Each choice has one.
+/// Maximum chunks without output that are held back at the start of a response. Each choice has one.
 const HELD_CHUNKS_MAX: usize = 128;
 
-/// The chunks of an answer. An answer that is not streamed has one chunk, which is its body.
+/// A response's chunks. A non-streaming response has one chunk, which is its body.
 ///
 /// Dropping the stream stops the engine's work on the request.
 pub struct OutputStream {
@@ -62,9 +62,9 @@ pub struct OutputStream {
     held: VecDeque<Value>,
     /// Lines since the last chunk with output.
     empty_line_count: u32,
-    /// Whether a choice has had a `finish_reason`, or the only chunk of an answer was read.
+    /// Whether a choice has had a `finish_reason`, or the response's only chunk was read.
     has_finished: bool,
-    /// Grows with an answer that is not streamed. The short answers to the gateway's own requests need none.
+    /// Grows with a non-streaming response. The short responses to the gateway's own requests need no reservation.
     pub memory: Option<MemoryReservation>,
     /// The body of embeddings. Their chunk has only the usage.
     pub embeddings: Vec<u8>,
@@ -91,11 +91,11 @@ impl OutputStream {
         }
     }
 
-    /// Returns the first chunk; `None` if the answer is empty.
+    /// Returns the first chunk; `None` if the response is empty.
     ///
-    /// If the first chunk has no output, such as text, the call reads ahead for a moment until a chunk has output, and
-    /// stores the further chunks for [`next`](Self::next). An engine that aborts right after the start thus fails this
-    /// call, before the client has received a part of the answer.
+    /// If the first chunk has no output, such as text, the call reads ahead briefly until a chunk has output, and buffers the
+    /// other chunks for [`next`](Self::next). An engine that aborts right after the start thus fails this call, before the
+    /// client has received any part of the response.
     ///
     /// # Errors
     /// As [`next`](Self::next). Another engine can still serve the request.
@@ -113,10 +113,10 @@ impl OutputStream {
         Ok(Some(first))
     }
 
-    /// Returns the JSON of the next chunk; `None` at the end of the answer.
+    /// Returns the next chunk's JSON; `None` when the response is complete.
     ///
     /// # Errors
-    /// As [`Engine::generate`](super::Engine::generate). vLLM validates some fields only after it has sent the status 200.
+    /// As [`Engine::generate`](super::Engine::generate). vLLM validates some fields only after it has sent status 200.
     pub async fn next(&mut self) -> Result<Option<Value>, ApiError> {
         match self.held.pop_front() {
             Some(chunk) => Ok(Some(chunk)),
@@ -124,8 +124,8 @@ impl OutputStream {
         }
     }
 
-    /// Reads the next chunk from the engine; `None` at the end of the answer. Each chunk is recorded as progress of the
-    /// engine, so that the engine does not count as stalled.
+    /// Reads the next chunk from the engine; `None` when the response is complete. Each chunk is recorded as engine progress,
+    /// so that the engine does not count as stalled.
     async fn read_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         let chunk = if self.is_streamed {
             self.read_streamed_chunk().await?
@@ -142,13 +142,13 @@ impl OutputStream {
         Ok(Some(chunk))
     }
 
-    /// Returns the next server-sent event that is a chunk of the answer, and skips other events; `None` at the end of the
-    /// answer. Fails if an event reports an error.
+    /// Returns the next server-sent event that is a response chunk, and skips other events; `None` when the response is
+    /// complete. Fails if an event reports an error.
     async fn read_streamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         while let Some(event) = self.read_event().await? {
             self.check_outcome(&event)?;
             let has_choice = choices_of(&event).first().is_some_and(Value::is_object);
-            // The chunk with the usage has an empty list of choices, but no answer begins with it.
+            // The usage chunk has an empty choice list, but no response starts with it.
             let continues_answer = self.last_part_at.is_some() && event["choices"].is_array();
             if has_choice || continues_answer {
                 return Ok(Some(event));
@@ -157,8 +157,8 @@ impl OutputStream {
         Ok(None)
     }
 
-    /// Returns the whole body of an answer that is not streamed, as its only chunk; `None` if the body was read already.
-    /// Fails if the body reports an error, or if a generated answer lacks its output or its `finish_reason`.
+    /// Returns a non-streaming response's whole body as its only chunk; `None` if the body was already read. Fails if the
+    /// body reports an error, or if a generated response is missing its output or its `finish_reason`.
     async fn read_unstreamed_chunk(&mut self) -> Result<Option<Value>, ApiError> {
         if self.has_finished {
             return Ok(None);
@@ -230,7 +230,7 @@ impl OutputStream {
         }
     }
 
-    /// Reads and parses an answer that is not streamed. Of embeddings it returns only the usage, and stores the body in
+    /// Reads and parses a non-streaming response. For embeddings, it returns only the usage, and stores the body in
     /// [`embeddings`](Self::embeddings).
     async fn read_body(&mut self) -> Result<Value, ApiError> {
         #[derive(Deserialize)]
@@ -295,8 +295,8 @@ impl OutputStream {
         self.request.engine.failed(format_args!("sent an invalid response: {problem}"))
     }
 
-    /// Reads the next line of a streamed answer. Fails if the engine has been stalled for too long, or has sent no chunk
-    /// for [`SILENCE_MAX`]. The end of the connection is an error too, because a complete stream ends with `[DONE]`.
+    /// Reads the next line of a streaming response. Fails if the engine has been stalled for too long, or has sent no chunk
+    /// for [`SILENCE_MAX`]. A closed connection is an error too, because a complete stream ends with `[DONE]`.
     async fn read_line(&mut self) -> Result<String, ApiError> {
         let engine = &self.request.engine;
         let silence_end = self.last_part_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
@@ -319,7 +319,7 @@ impl OutputStream {
     }
 }
 
-/// Changes the reservation of an answer that needs `size_bytes` of memory.
+/// Resizes the reservation for a response that needs `size_bytes`.
 fn reserve(memory: Option<&mut MemoryReservation>, size_bytes: usize) -> Result<(), ApiError> {
     let Some(memory) = memory else { return Ok(()) };
     match memory.resize(size_bytes.saturating_sub(UNRESERVED_BYTES)) {
@@ -338,8 +338,8 @@ fn chunk_has_output(chunk: &Value) -> bool {
     choices_of(chunk).iter().any(has_output)
 }
 
-/// Whether the choice of a chunk contains generated output: text, reasoning, arguments of a tool call, or tokens. A chunk
-/// that only announces the role of the answer has none.
+/// Whether a chunk's choice contains generated output: text, reasoning, tool call arguments, or tokens. A chunk that only
+/// announces the role has none.
 fn has_output(choice: &Value) -> bool {
     let delta = &choice["delta"];
     let call = &delta["tool_calls"][0]["function"];

@@ -1,4 +1,4 @@
-//! The HTTP client for engines, with TLS for addresses that begin with `https://`.
+//! The HTTP client for engines, with TLS for addresses that start with `https://`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +25,9 @@ const IDLE_MAX: Duration = Duration::from_secs(3);
 pub struct EngineClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
 
 impl EngineClient {
-    /// Returns a client that trusts these certificate `authorities`, or the public ones if the list is empty. The
-    /// engine's certificate must be valid for `server_name`. Without a `server_name`, it must be valid for the host in
-    /// the engine's URL.
+    /// Creates a client that trusts these certificate `authorities`, or the public ones if the list is empty. The engine's
+    /// certificate must be valid for `server_name`. Without a `server_name`, it must be valid for the host in the engine's
+    /// URL.
     pub fn new(authorities: &[CertificateDer<'static>], server_name: Option<ServerName<'static>>) -> Self {
         let mut tls = HttpsConnectorBuilder::new().with_tls_config(tls_config(authorities)).https_or_http();
         if let Some(name) = server_name {
@@ -38,9 +38,9 @@ impl EngineClient {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        // For an answer that is not streamed, the connection is silent until the answer is complete. TCP keepalive probes
-        // keep such a connection open in firewalls. They also end it if the engine's host has failed, or if another host
-        // has taken over its address.
+        // For a non-streaming response, the connection is silent until the response is complete. TCP keepalive probes keep
+        // such a connection open in firewalls. They also close it if the engine's host has failed, or if another host has
+        // taken over its address.
         tcp.set_keepalive(Some(KEEPALIVE_INTERVAL));
         tcp.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
 
@@ -76,7 +76,7 @@ fn tls_config(authorities: &[CertificateDer<'static>]) -> ClientConfig {
     builder.with_root_certificates(roots).with_no_client_auth()
 }
 
-/// Whether an error of [`EngineClient::send`] has occurred before any byte of the request was sent.
+/// Whether an [`EngineClient::send`] error occurred before any request bytes were sent.
 pub(super) fn is_connect_error(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<hyper_util::client::legacy::Error>()

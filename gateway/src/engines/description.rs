@@ -1,6 +1,7 @@
-//! The data-parallel ranks, the cache size and the load of an engine, which vLLM and SGLang report in different ways.
+//! An engine's data-parallel ranks, cache size and utilization, which vLLM and SGLang report differently.
 //!
-//! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` and `/v1/loads` of SGLang 0.5.23.
+//! *Source*: `/kv_event_sources` and the metric `cache_config_info` in vLLM 0.32; `/server_info` and `/v1/loads` in SGLang
+//! 0.5.23.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,14 +13,14 @@ use serde::de::IgnoredAny;
 
 use super::{Engine, EngineRank};
 
-/// Limit of the ranks of an engine.
+/// Maximum ranks per engine.
 const RANKS_MAX: usize = 1_024;
 /// No rank has a queue of this length. Such a report is ignored, because it would limit an engine that may be idle.
 const ABSURD_QUEUE_REQUESTS: u64 = 1 << 20;
 pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no tool call parser, so agents cannot use it; start it with \
     --tool-call-parser NAME, and vLLM also with --enable-auto-tool-choice";
 
-/// The settings of an engine on which its requests depend.
+/// The engine settings that requests to it depend on.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct EngineTraits {
     /// Whether the engine is SGLang. Other engines are treated as vLLM.
@@ -36,7 +37,7 @@ pub struct EngineTraits {
     pub step: StepLimits,
 }
 
-/// The limits of one step of a rank, as far as the engine reports them. vLLM does so only with Hearth's adapter.
+/// A rank's per-step limits, as far as the engine reports them. vLLM does so only with Hearth's adapter.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct StepLimits {
     /// The tokens of all requests.
@@ -52,13 +53,13 @@ pub struct StepLimits {
 pub struct EngineDescription {
     /// Tokens in a block of its KV events.
     pub block_tokens: Option<u32>,
-    /// Capacity of the KV cache of each rank in tokens.
+    /// KV cache capacity per rank, in tokens.
     cache_tokens: Option<u32>,
-    /// The folder of the tokenizer, or its name on a model hub, if the list of models lacks it.
+    /// The tokenizer's directory or model hub name, if the model list does not have it.
     pub tokenizer: Option<String>,
     /// The id under which Hearth's adapter reports each rank; empty for an engine without the adapter.
     pub engine_ids: BTreeMap<u32, String>,
-    /// The numbers of requests in each rank, if the metrics of vLLM have them.
+    /// Request counts per rank, if vLLM's metrics have them.
     pub loads: BTreeMap<u32, WorkerLoad>,
     /// The numbers of the ranks in ascending order. They start above 0 if other servers have the lower ones.
     pub ranks: Vec<u32>,
@@ -75,7 +76,7 @@ struct SglangInfo {
     dp_size: Option<u16>,
     attn_dp_size: Option<u16>,
     max_total_num_tokens: Option<u32>,
-    /// If true, the capacity of the cache is a multiple of `max_total_num_tokens`.
+    /// If true, the cache capacity is a multiple of `max_total_num_tokens`.
     enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
     page_size: Option<u32>,
@@ -106,7 +107,7 @@ struct AdapterNames {
     dp_rank: u32,
 }
 
-/// The load of one rank of SGLang.
+/// One SGLang rank's utilization.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct SglangUtilization {
@@ -127,10 +128,10 @@ impl SglangUtilization {
 impl Engine {
     /// Requests the engine's description, and stores its ranks, its traits and whether it sleeps for later requests.
     ///
-    /// Call [`models`](Self::models) first, because the list of models shows whether the engine is SGLang or vLLM.
+    /// Call [`models`](Self::models) first, because the model list shows whether the engine is SGLang or vLLM.
     ///
     /// # Errors
-    /// The engine does not answer, or its answer is invalid.
+    /// The engine does not respond, or its response is invalid.
     pub async fn describe(&self) -> anyhow::Result<EngineDescription> {
         let is_sglang = self.lists_sglang_models();
         let description =
@@ -151,8 +152,8 @@ impl Engine {
         Ok(description)
     }
 
-    /// Returns how many requests wait for the capacity of each rank. The number is 0 if the engine does not report it, and
-    /// an engine with few of this gateway's requests is not asked.
+    /// Returns how many requests are waiting for capacity on each rank. The number is 0 if the engine does not report it, and
+    /// an engine with few requests from this gateway is not queried.
     pub async fn read_queues(self: &Arc<Self>) -> Vec<(EngineRank, usize)> {
         let waiting = if self.request_count() < QUEUED_REQUESTS_MIN {
             BTreeMap::new()
@@ -177,7 +178,7 @@ impl Engine {
         Ok(EngineDescription::of_sglang(info))
     }
 
-    /// Requests the description of a vLLM engine. If the engine lacks one of the two paths, the facts from that path stay
+    /// Requests a vLLM engine's description. If the engine does not serve one of the two paths, the facts from that path stay
     /// unknown.
     async fn describe_vllm(&self) -> anyhow::Result<EngineDescription> {
         let sources = self.get_if_served("/kv_event_sources").await?;
@@ -186,7 +187,7 @@ impl Engine {
         Ok(EngineDescription::of_vllm(publishers, &metrics))
     }
 
-    /// Requests the load of each rank of SGLang; `None` if the request fails. The health check reads `/v1/loads`, because
+    /// Requests each SGLang rank's utilization; `None` if the request fails. The health check reads `/v1/loads`, because
     /// SGLang always serves that path, whereas `/metrics` needs a flag.
     pub(super) async fn read_sglang_loads(&self) -> Option<Vec<SglangUtilization>> {
         #[derive(Deserialize)]
@@ -200,15 +201,15 @@ impl Engine {
 }
 
 impl EngineDescription {
-    /// Returns the bytes that a block of the engine occupies in Hearth; `None` until the engine has reported the tokens
-    /// of a block, and Hearth's connector the bytes of a token.
+    /// Returns the bytes that one engine block occupies in Hearth; `None` until the engine has reported its tokens per block,
+    /// and Hearth's connector its bytes per token.
     pub fn block_bytes(&self) -> Option<u64> {
         let token_bytes = self.traits.token_bytes?;
         let block_tokens = self.block_tokens?;
         token_bytes.checked_mul(block_tokens.into())
     }
 
-    /// Returns the capacity of the KV cache of each rank in blocks, if the engine reports it.
+    /// Returns the KV cache capacity per rank in blocks, if the engine reports it.
     pub fn cache_blocks(&self) -> Option<u32> {
         self.cache_tokens?.checked_div(self.block_tokens?)
     }
@@ -224,13 +225,13 @@ impl EngineDescription {
         let mut ranks: BTreeSet<u32> = publishers.into_keys().collect();
         ranks.extend(cache_labels.iter().filter_map(|labels| number_label(labels, "engine")));
 
-        // With context parallelism, a block of the events spans those of several GPUs.
+        // With context parallelism, a block in the KV events spans several GPUs' blocks.
         let block_tokens = cache_labels.iter().find_map(|labels| {
             number_label(labels, "effective_attention_block_size")
                 .or_else(|| number_label(labels, "block_size"))
         });
-        // The capacity is not derived from `num_gpu_blocks`, which is the sum of all ranks, and in hybrid models also
-        // of all groups of layers.
+        // The capacity is not derived from `num_gpu_blocks`, which is summed over all ranks, and in hybrid models also over
+        // all layer groups.
         let cache_tokens =
             cache_labels.iter().find_map(|labels| number_label(labels, "kv_cache_size_tokens"));
 
@@ -305,7 +306,7 @@ impl EngineDescription {
     }
 }
 
-/// Returns the numbers of waiting and running requests in each rank of vLLM.
+/// Returns the waiting and running request counts for each vLLM rank.
 fn vllm_loads(metrics: &str) -> BTreeMap<u32, WorkerLoad> {
     let mut loads = BTreeMap::<u32, WorkerLoad>::new();
     for (rank, count) in counts_by_rank(series_of(metrics, "vllm:num_requests_waiting{")) {
@@ -317,7 +318,8 @@ fn vllm_loads(metrics: &str) -> BTreeMap<u32, WorkerLoad> {
     loads
 }
 
-/// Returns the waiting requests of each rank of vLLM that lacks capacity, and 0 if all of them wait for their blocks.
+/// Returns the waiting request count for each vLLM rank that is out of capacity, and 0 if they are all waiting for their
+/// blocks.
 ///
 /// vLLM counts a request as deferred from its lookup on, also if it then waits for capacity.
 fn vllm_queues(metrics: &str) -> BTreeMap<u32, u64> {
@@ -341,17 +343,17 @@ fn counts_by_rank<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeMap<u32, u64
     counts.collect()
 }
 
-/// Returns the lines of a Prometheus text that begin with `start`. Each has the form `NAME{LABELS} VALUE`.
+/// Returns the Prometheus lines that start with `start`. Each has the form `NAME{LABELS} VALUE`.
 fn series_of<'a>(metrics: &'a str, start: &str) -> impl Iterator<Item = &'a str> {
     metrics.lines().filter(move |line| line.starts_with(start))
 }
 
-/// Returns the number at the end of a Prometheus line of the form `NAME{LABELS} VALUE`.
+/// Returns the value in a Prometheus line with the form `NAME{LABELS} VALUE`.
 fn value_of(series: &str) -> Option<f64> {
     series.rsplit(' ').next()?.parse().ok()
 }
 
-/// Returns the value of the label `engine_id` in a line of Prometheus metrics.
+/// Returns the `engine_id` label's value in a Prometheus line.
 fn engine_id_label(series: &str) -> Option<&str> {
     let (_, rest) = series.split_once("engine_id=\"")?;
     rest.split('"').next()

@@ -1,14 +1,14 @@
-//! Whether an engine can take new requests, and whether it still works on those that it has.
+//! Engine health: whether an engine can accept new requests, and whether it is making progress on its current ones.
 //!
-//! No single sign decides. A health check can fail on an engine that computes, and pass on one that hangs. A client's request
-//! can fail on an engine that works, because vLLM and SGLang report every unexpected exception with the status 500. In doubt,
-//! the gateway therefore sends a *probe*, a request of its own for one token.
+//! No single signal decides. A health check can fail on an engine that computes, and pass on one that hangs. A client's
+//! request can fail on an engine that works, because vLLM and SGLang report every unexpected exception with status 500. When
+//! in doubt, the gateway therefore sends a *probe*, its own one-token request.
 //!
-//! | state | sign | new requests | its requests |
+//! | state | signal | new requests | its requests |
 //! |---|---|---|---|
 //! | down | health checks fail | only if no other engine is up | continue |
 //! | failing | a probe has failed | none | continue |
-//! | stalled | no output, no change of its metrics, and no answer to a probe; or it sleeps | none | move, or end at their limit |
+//! | stalled | no output, no change in its metrics, and no probe response; or it sleeps | none | move, or end at their limit |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,30 +24,29 @@ use crate::protocols::{ApiError, ErrorKind, Protocol};
 /// Interval at which an engine's state is examined, and at which a failing or stalled one is probed. It is shorter than the
 /// smallest `--engine-stall-s`.
 const TICK: Duration = Duration::from_millis(500);
-/// Time for which the gateway waits for a probe after a failed request. An engine that fails does so at once, and one that
-/// works may only have a queue.
+/// Probe timeout after a failed request. A failing engine fails immediately, and a working one may just have a queue.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest pause after which a request counts as the retry of an earlier one. Without it, clients that give up and retry
 /// would keep an engine from ever counting as stalled.
 const RETRY_GAP_MAX: Duration = Duration::from_secs(5);
-/// The prompt of a probe. Every vocabulary has the token 1, and SGLang treats a prompt of the token 0 as empty.
+/// The probe prompt. Every vocabulary has token 1, and SGLang treats a prompt with only token 0 as empty.
 const PROBE_PROMPT: [u32; 1] = [1];
-/// Parts of the names of vLLM's metrics that change only when it computes.
+/// Name substrings that identify the vLLM metrics that change only when it computes.
 const WORK_METRICS: [&str; 2] = ["token", "usage"];
 
-/// For how long an engine that has requests may show no progress.
+/// How long an engine that has requests may show no progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SilenceLimits {
     /// After this time it counts as stalled, unless a probe succeeds.
     pub stall: Duration,
-    /// After this time the requests of a stalled engine end.
+    /// After this time a stalled engine's requests are terminated.
     pub requests: Duration,
 }
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProbeOutcome {
-    /// The engine has answered.
+    /// The engine responded.
     Works,
     /// The engine has reported an error of its own, or cannot be reached.
     Fails,
@@ -97,20 +96,20 @@ impl Engine {
         health.is_stalled || health.is_asleep
     }
 
-    /// Returns for how long the engine has shown no progress on its requests.
+    /// Returns how long the engine has shown no progress on its requests.
     pub fn silence(&self) -> Duration {
         self.silent_since().elapsed()
     }
 
-    /// Returns when the engine has last shown progress, or has received a request while it had none.
+    /// Returns when the engine last showed progress, or received a request while it had none.
     pub fn silent_since(&self) -> Instant {
         self.state().health.silent_since
     }
 
-    /// Asks the engine whether it accepts new requests. Only the status 503 of SGLang's `/ready` counts as a refusal.
+    /// Asks the engine whether it accepts new requests. Only status 503 from SGLang's `/ready` counts as a refusal.
     ///
-    /// SGLang needs this question, because it also lists its models while it warms up or waits to shut down. It shuts
-    /// down only once it has no request. Other engines are not asked.
+    /// SGLang needs this check, because it also lists its models while it warms up or waits to shut down. It shuts down only
+    /// once it has no request. Other engines are not asked.
     pub async fn reports_ready(&self) -> bool {
         if !self.lists_sglang_models() {
             return true;
@@ -124,7 +123,7 @@ impl Engine {
         self.state().health.is_up = is_up;
     }
 
-    /// Records that the engine has just computed something. This restarts the time of its silence, and ends a stall.
+    /// Records that the engine has just computed something. This resets its silence timer, and clears a stall.
     pub(super) fn record_progress(&self) {
         let health = &mut self.state().health;
         health.silent_since = Instant::now();
@@ -136,7 +135,7 @@ impl Engine {
 
     /// Sends a probe, which is the gateway's own request for one token, to find out whether the engine works.
     ///
-    /// If the probe fails, the engine is marked as failing and gets no requests. A later probe that is answered or times
+    /// If the probe fails, the engine is marked as failing and gets no requests. A later probe that gets a response or times
     /// out removes the mark.
     pub async fn check_by_probe(self: &Arc<Self>) -> ProbeOutcome {
         let result = timeout(PROBE_TIMEOUT, self.probe()).await;
@@ -155,7 +154,7 @@ impl Engine {
             tracing::info!(engine = self.name, "the engine is used again");
         }
         match result {
-            // An engine that refuses the probe as invalid has answered too.
+            // An engine that refuses the probe as invalid has responded too.
             Ok(_answer) => ProbeOutcome::Works,
             Err(_timeout) => ProbeOutcome::Unanswered,
         }
@@ -174,8 +173,8 @@ impl Engine {
         }
     }
 
-    /// Detects when the engine stalls or recovers, until the future is dropped. Also repeats the probe of a failing
-    /// engine, and ends the requests of an engine that has been stalled for too long.
+    /// Detects when the engine stalls or recovers, until the future is dropped. Also probes a failing engine again, and
+    /// terminates the requests on an engine that has been stalled for too long.
     ///
     /// `current_limits` is called in each round, because the settings can change.
     pub async fn watch_progress(self: Arc<Self>, current_limits: impl Fn() -> SilenceLimits) {
@@ -190,7 +189,7 @@ impl Engine {
                 self.check_by_probe().await;
             }
 
-            // The examination begins after half of the limit, and compares the metrics over the other half.
+            // The examination starts after half the limit, and compares the metrics over the other half.
             let is_silent = self.request_count() > 0 && self.silence() >= limits.stall / 2;
             if !is_asleep && (is_silent || self.is_stalled()) {
                 self.examine_silence(limits.stall).await;
@@ -204,11 +203,11 @@ impl Engine {
 
     /// Decides whether an engine that sends no output has stalled, and marks it as stalled or as working.
     ///
-    /// Samples the engine's metrics, and waits until the silence has lasted for `stall_limit`. The engine has stalled if
-    /// it then neither answers a probe nor has other metrics.
+    /// Samples the engine's metrics, and waits until the silence has lasted for `stall_limit`. The engine has stalled if it
+    /// then neither responds to a probe nor shows changed metrics.
     async fn examine_silence(self: &Arc<Self>, stall_limit: Duration) {
         let silent_since = self.state().health.silent_since;
-        // A busy engine answers slowly, so the timeout of each query grows with the limit.
+        // A busy engine responds slowly, so each query's timeout grows with the limit.
         let query_timeout = PROBE_TIMEOUT.max(stall_limit / 4);
         let metrics_before = self.work_metrics(query_timeout).await;
 
@@ -232,8 +231,8 @@ impl Engine {
         }
     }
 
-    /// Whether a silent engine still computes: it answers a probe, or its [metrics](Self::work_metrics) differ from
-    /// `metrics_before`. The probe and the query of the metrics each get `query_timeout`.
+    /// Whether a silent engine still computes: it responds to a probe, or its [metrics](Self::work_metrics) differ from
+    /// `metrics_before`. The probe and the metrics query each get `query_timeout`.
     async fn shows_progress(
         self: &Arc<Self>,
         metrics_before: Option<String>,
@@ -249,8 +248,8 @@ impl Engine {
         metrics_before.is_some() && metrics_after.is_some() && metrics_before != metrics_after
     }
 
-    /// Returns a text of the metrics that change with each step of the engine; `None` if the engine reports none within
-    /// `limit`. The text serves only for comparison: if two samples differ, the engine has computed in between.
+    /// Returns the metrics that change with each engine step, as text; `None` if the engine reports none within `limit`. The
+    /// text serves only for comparison: if two samples differ, the engine has computed in between.
     async fn work_metrics(&self, limit: Duration) -> Option<String> {
         if self.traits().is_sglang {
             let Ok(Some(loads)) = timeout(limit, self.read_sglang_loads()).await else { return None };
@@ -279,7 +278,7 @@ impl Engine {
         }
     }
 
-    /// Sends [`PROBE_PROMPT`] in the field `prompt_field`, and reads the answer to its end.
+    /// Sends [`PROBE_PROMPT`] in the field `prompt_field`, and reads the whole response.
     async fn send_probe(self: &Arc<Self>, protocol: Protocol, prompt_field: &str) -> Result<(), ApiError> {
         let base_model =
             self.state().models.iter().find(|model| model.parent.is_none()).map(|model| model.id.clone());

@@ -1,7 +1,7 @@
 //! The inference engines, and their HTTP interface.
 //!
 //! Requests go to the OpenAI-compatible paths that vLLM and SGLang serve alike. The engine renders the prompt and parses the
-//! output of the model.
+//! model's output.
 
 mod answer;
 mod client;
@@ -41,14 +41,14 @@ pub use rank::{EngineRank, SpeculationPermit};
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () =
     assert!(CONNECT_TIMEOUT.as_millis() < QUERY_TIMEOUT.as_millis(), "a query may have to connect first");
-/// Largest size of an engine's list of models, description or metrics. The metrics of an engine with many ranks have
-/// some megabytes.
+/// Maximum size of an engine's model list, description or metrics. An engine with many ranks has several megabytes of
+/// metrics.
 const DESCRIPTION_BYTES_MAX: usize = 32 << 20;
-/// Number of bytes that are read from the body of an error response.
+/// Maximum bytes that are read from an error response body.
 const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Number of characters of an engine's error message that are passed on to the client.
+/// Maximum characters from an engine's error message that are forwarded to the client.
 const ERROR_CHARACTERS_MAX: usize = 2_000;
-/// Words with which vLLM and SGLang refuse a prompt, or a limit of the answer, that does not fit into the context window.
+/// Phrases with which vLLM and SGLang refuse a prompt, or an output limit, that does not fit into the context window.
 const CONTEXT_ERRORS: [&str; 5] = [
     "context length",
     "maximum model length",
@@ -56,7 +56,7 @@ const CONTEXT_ERRORS: [&str; 5] = [
     "max_model_len",
     "tokens is too large",
 ];
-/// Limit of the different pieces of advice that are logged for an engine.
+/// Maximum distinct advice messages that are logged per engine.
 const ADVICE_MAX: usize = 32;
 
 /// A request for an engine.
@@ -90,7 +90,7 @@ pub struct Engine {
     pub name: String,
     url: String,
     client: EngineClient,
-    /// Ends all requests, because the engine has been stalled for too long.
+    /// Terminates all requests, because the engine has been stalled for too long.
     abandoned: Notify,
     state: Mutex<EngineState>,
 }
@@ -98,7 +98,7 @@ pub struct Engine {
 #[derive(Default)]
 struct EngineState {
     health: EngineHealth,
-    /// The numbers of requests without a complete answer, by the index of their rank.
+    /// Number of requests without a complete response, by rank index.
     pending: HashMap<usize, usize>,
     /// The header `Authorization` of all requests.
     authorization: Option<HeaderValue>,
@@ -110,10 +110,10 @@ struct EngineState {
     traits: EngineTraits,
     /// The advice about the engine that was logged already, and is not repeated.
     advice: Vec<String>,
-    /// Whether an answer has had another number of prompt tokens than the gateway predicted.
+    /// Whether a response's prompt token count has differed from the gateway's prediction.
     has_misprediction: bool,
-    /// The last prompts of finished subagents, by the index of their rank. Engines accept hints only with requests, so the next
-    /// request reports them.
+    /// The last prompts of finished subagents, by rank index. Engines accept hints only with requests, so the next request
+    /// reports them.
     ended_prompts: HashMap<usize, Vec<Uuid>>,
     /// The indexes of the ranks that compute a prompt in advance.
     speculating_ranks: Vec<usize>,
@@ -145,8 +145,8 @@ impl Drop for PendingRequest {
     }
 }
 
-/// Whether a `name` from the settings or from a client selects the engine with the name `engine`. That is the case if the
-/// names are equal, or if `name` is a `dns+` host and `engine` is one of its engines, which are called `NAME-ADDRESS`.
+/// Whether a `name` from the settings or from a client selects the engine named `engine`. That is the case if the names are
+/// equal, or if `name` is a `dns+` host and `engine` is one of its engines, which are called `NAME-ADDRESS`.
 pub fn is_called(engine: &str, name: &str) -> bool {
     let Some(suffix) = engine.strip_prefix(name) else { return false };
     match suffix.strip_prefix('-') {
@@ -160,13 +160,13 @@ pub fn is_called(engine: &str, name: &str) -> bool {
 pub struct EngineModel {
     /// The name in requests.
     pub id: String,
-    /// The model's folder, or its name on a model hub.
+    /// The model's directory, or its name on a model hub.
     #[serde(default)]
     pub root: Option<String>,
     /// The model of which this is a LoRA adapter.
     #[serde(default)]
     pub parent: Option<String>,
-    /// Limit of a prompt and its answer in tokens.
+    /// Maximum prompt plus output length in tokens.
     #[serde(default)]
     pub max_model_len: Option<usize>,
     #[serde(default)]
@@ -197,8 +197,8 @@ impl Engine {
         self.state().traits
     }
 
-    /// Returns the first served name of a model if all its `engines` have the same one. The router knows that name even
-    /// if an adapter cannot find out the further ones.
+    /// Returns a model's first served name if all its `engines` have the same one. The router knows that name even if an
+    /// adapter cannot discover the other names.
     pub fn common_first_name(engines: &[Arc<Self>], model: &str) -> Option<String> {
         let mut names = engines.iter().filter_map(|engine| engine.first_served_name(model));
         let first = names.next()?;
@@ -216,7 +216,7 @@ impl Engine {
         Some(first.id.clone())
     }
 
-    /// Returns the context window of a model in tokens, if the engine reports one.
+    /// Returns a model's context window in tokens, if the engine reports one.
     pub fn context_tokens(&self, model: &str) -> Option<usize> {
         self.state().models.iter().find(|served| served.id == model)?.max_model_len
     }
@@ -230,8 +230,8 @@ impl Engine {
         }
     }
 
-    /// Records that the engine has counted another number of prompt tokens than the gateway predicted, so that the
-    /// engine's chat template is examined again.
+    /// Records that the engine reported a prompt token count that differs from the gateway's prediction, so that the engine's
+    /// chat template is examined again.
     pub fn record_misprediction(&self) {
         self.state().has_misprediction = true;
     }
@@ -247,7 +247,7 @@ impl Engine {
         names.is_empty() || names.iter().any(|name| is_called(&self.name, name))
     }
 
-    /// Sets the header `Authorization` of all further requests.
+    /// Sets the `Authorization` header for all later requests.
     pub fn set_authorization(&self, authorization: Option<HeaderValue>) {
         self.state().authorization = authorization;
     }
@@ -256,7 +256,7 @@ impl Engine {
         self.state.lock()
     }
 
-    /// Whether the engine's latest list of models is that of SGLang.
+    /// Whether the engine's latest model list comes from SGLang.
     fn lists_sglang_models(&self) -> bool {
         self.state().models.iter().any(EngineModel::is_of_sglang)
     }
@@ -264,7 +264,7 @@ impl Engine {
     /// Requests the models that the engine serves, and remembers them.
     ///
     /// # Errors
-    /// The engine does not answer.
+    /// The engine does not respond.
     pub async fn models(&self) -> anyhow::Result<Vec<EngineModel>> {
         #[derive(Deserialize)]
         struct ModelList {
@@ -298,7 +298,7 @@ impl Engine {
         Ok(Some(String::from_utf8(body)?))
     }
 
-    /// Sends a request that computes no tokens, and returns the status and the body of the answer.
+    /// Sends a request that computes no tokens, and returns the response status and body.
     async fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
         let answer = async {
             let response = self.client.send(self.request(method, path), body).await?;
@@ -315,7 +315,7 @@ impl Engine {
             .with_context(|| format!("{path} does not respond"))?
     }
 
-    /// Begins a request for a path of the engine, with the headers that all requests have.
+    /// Starts building a request for an engine path, with the headers that all requests have.
     fn request(&self, method: Method, path: &str) -> request::Builder {
         let request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         let request = request.header(header::CONTENT_TYPE, "application/json");
@@ -325,9 +325,8 @@ impl Engine {
         }
     }
 
-    /// Sends a request to the engine, and returns the stream of its answer once the response headers have arrived.
-    /// Without `rank_index`, the engine chooses the data-parallel rank. Dropping the stream stops the engine's work on
-    /// the request.
+    /// Sends a request to the engine, and returns the response stream once the headers have arrived. Without `rank_index`,
+    /// the engine chooses the data-parallel rank. Dropping the stream stops the engine's work on the request.
     ///
     /// # Errors
     /// After an [engine failure](ErrorKind::is_engine_failure), another engine may serve the request.
@@ -349,7 +348,7 @@ impl Engine {
             body.fields["model"] = name.into();
         }
 
-        // This wait has no timeout, because the headers arrive only with the end of an answer that is not streamed.
+        // This wait has no timeout, because a non-streaming response's headers arrive only when it is complete.
         let sent = tokio::select! {
             sent = self.client.send(request, body.to_json()) => sent,
             () = self.abandoned.notified() => return Err(self.stall_error()),
@@ -391,7 +390,7 @@ impl Engine {
             Ok(Ok(text)) => text,
             Ok(Err(_)) | Err(_) => Vec::new(),
         };
-        // vLLM serves only the paths of its model's task. This is the answer of its web framework for the others.
+        // vLLM serves only the paths for its model's task. Its web framework returns this response for the others.
         if status == StatusCode::NOT_FOUND && text.starts_with(b"{\"detail\"") {
             return ApiError::invalid(format!(
                 "the engines of this model do not serve {path}; use another model"
@@ -400,9 +399,9 @@ impl Engine {
         self.refused(status.as_u16().into(), &String::from_utf8_lossy(&text))
     }
 
-    /// Converts an error that the engine has reported, in a response body or in an event, to the gateway's error. The
-    /// kind of the result shows whether the request is at fault, or whether another engine may serve it. Logs advice if
-    /// the engine lacks a parser for tool calls.
+    /// Converts an error that the engine has reported, in a response body or in an event, to the gateway's error. The error
+    /// kind shows whether the request is at fault, or whether another engine may serve it. Logs advice if the engine has no
+    /// tool call parser.
     fn refused(&self, status: u64, text: &str) -> ApiError {
         let message = error_message(text);
         if message.contains("--tool-call-parser") {

@@ -1,4 +1,4 @@
-//! A data-parallel rank of an engine. Each rank has a cache of its own, so requests are placed on ranks.
+//! An engine's data-parallel rank. Each rank has a separate prefix cache, so requests are placed on ranks.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::{Engine, EngineBody, OutputStream};
 use crate::protocols::ApiError;
 
-/// Largest number of ended prompts that one request reports. Engines accept 64 hints in a request.
+/// Maximum ended prompts that one request reports. Engines accept 64 hints in a request.
 const ENDED_PROMPTS_MAX: usize = 16;
 
 /// One rank of an engine.
@@ -16,11 +16,11 @@ const ENDED_PROMPTS_MAX: usize = 16;
 pub struct EngineRank {
     /// The engine that runs the rank.
     pub engine: Arc<Engine>,
-    /// The position among the ranks of this server. The router's `dp_rank` also counts those of other servers.
+    /// The position among this server's ranks. The router's `dp_rank` also counts the ranks on other servers.
     index: usize,
 }
 
-/// The right to let a rank compute a prompt in advance, until this is dropped.
+/// Permission to run a speculative prefill on a rank, until this is dropped.
 pub struct SpeculationPermit {
     /// The rank that computes the prompt.
     pub rank: EngineRank,
@@ -37,7 +37,7 @@ impl Engine {
         }
     }
 
-    /// Returns the different names of the engine's ranks in placements. Ranks on several hosts have several names.
+    /// Returns the distinct names that the engine's ranks have in placements. Ranks on several hosts have several names.
     pub fn router_names(&self) -> Vec<String> {
         let state = self.state();
         let mut names: Vec<&String> =
@@ -49,7 +49,7 @@ impl Engine {
         names.into_iter().cloned().collect()
     }
 
-    /// Whether the router has known any rank of the engine. Otherwise it takes the engine for a single rank.
+    /// Whether the router has recognized any of the engine's ranks. Otherwise it treats the engine as a single rank.
     pub fn is_known_to_router(&self) -> bool {
         !self.state().router_names.is_empty()
     }
@@ -78,8 +78,8 @@ impl EngineRank {
         }
     }
 
-    /// Returns the rank of an engine that the router calls `dp_rank`; `None` if the engine has several ranks, and none
-    /// with that number. For an engine with a single rank, `dp_rank` is ignored.
+    /// Returns the engine's rank that the router calls `dp_rank`; `None` if the engine has several ranks, and none with that
+    /// number. For an engine with a single rank, `dp_rank` is ignored.
     pub fn by_number(engine: &Arc<Engine>, dp_rank: u32) -> Option<Self> {
         let ranks = &engine.state().ranks;
         let index = if ranks.len() > 1 { ranks.binary_search(&dp_rank).ok()? } else { 0 };
@@ -96,7 +96,7 @@ impl EngineRank {
         (0..engine.rank_count()).map(|index| Self { engine: Arc::clone(engine), index })
     }
 
-    /// Returns the name of the rank in queues.
+    /// Returns the id that identifies the rank in queues.
     pub fn id(&self) -> RankId {
         RankId { engine: self.engine.name.as_str().into(), index: self.index }
     }
@@ -106,7 +106,7 @@ impl EngineRank {
         self.engine.state().pending.get(&self.index).copied().unwrap_or(0)
     }
 
-    /// Sends a request to this rank, and returns the stream of its answer, as [`Engine::generate`] does.
+    /// Sends a request to this rank, and returns the response stream, as [`Engine::generate`] does.
     ///
     /// # Errors
     /// As [`Engine::generate`].
@@ -117,8 +117,8 @@ impl EngineRank {
         self.engine.generate(rank_index, body).await
     }
 
-    /// Returns the permit for a speculative prefill; `None` while the rank has another one. One prefill uses all of its
-    /// GPUs, and a request then waits for one at most.
+    /// Returns the permit for a speculative prefill; `None` while the rank has another one. One prefill uses all its GPUs,
+    /// and a request then waits for one at most.
     pub fn try_speculate(&self) -> Option<SpeculationPermit> {
         let mut state = self.engine.state();
         if state.speculating_ranks.contains(&self.index) {

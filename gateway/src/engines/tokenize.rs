@@ -1,4 +1,4 @@
-//! The paths `/tokenize` and `/detokenize`, with which an engine shows its prompts.
+//! The `/tokenize` and `/detokenize` endpoints, through which an engine exposes its rendered prompts.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use super::{Engine, EngineBody, error_message};
 use crate::protocols::chat::template_arguments;
 use crate::protocols::{ApiError, ErrorKind, Protocol};
 
-/// The fields of a request that `/tokenize` has too, besides the conversation and the arguments of the template.
+/// The request fields that `/tokenize` also accepts, besides the conversation and the template arguments.
 const PROMPT_FIELDS: [&str; 7] = [
     "prompt",
     "add_generation_prompt",
@@ -24,12 +24,11 @@ const PROMPT_FIELDS: [&str; 7] = [
 ];
 
 impl Engine {
-    /// Asks the engine for the tokens of a prompt. `conversation` is the JSON of the tools and messages, as in
-    /// [`EngineBody`], and `fields` are the other fields of the client's request. Only fields that affect the prompt are
-    /// sent.
+    /// Asks the engine to tokenize a prompt. `conversation` is the tools and messages as JSON, as in [`EngineBody`], and
+    /// `fields` are the other fields in the client's request. Only fields that affect the prompt are sent.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`]: the engine does not answer in time. [`ErrorKind::InvalidRequest`]: it refuses the prompt.
+    /// [`ErrorKind::Overloaded`]: the engine does not respond in time. [`ErrorKind::InvalidRequest`]: it refuses the prompt.
     /// [`ErrorKind::EngineFailed`]: it does not have this path.
     pub async fn tokenize(
         &self,
@@ -57,7 +56,7 @@ impl Engine {
         Ok(answer.tokens.into())
     }
 
-    /// Returns the text of tokens.
+    /// Decodes tokens to text.
     ///
     /// # Errors
     /// As [`tokenize`](Self::tokenize).
@@ -73,7 +72,7 @@ impl Engine {
         Ok(answer.prompt)
     }
 
-    /// Posts a body and parses the answer. The errors are those of [`tokenize`](Self::tokenize).
+    /// Posts a body and parses the response. Returns the same errors as [`tokenize`](Self::tokenize).
     async fn post<T: DeserializeOwned>(&self, path: &str, body: Vec<u8>) -> Result<T, ApiError> {
         let (status, answer) = match self.ask(Method::POST, path, body).await {
             Ok(response) => response,

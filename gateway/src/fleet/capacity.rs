@@ -1,4 +1,4 @@
-//! The capacity of Hearth's nodes, of which the budgets for retention and prefetch are a share.
+//! The capacity of Hearth's nodes. The retention and prefetch budgets are shares of it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,24 +7,24 @@ use hearth_proto::v1::{NodeState, ReadStatusResponse};
 
 use crate::engines::EngineTraits;
 
-/// What the nodes have reported last. Zero means unknown.
+/// The capacity that the nodes last reported. Zero means unknown.
 #[derive(Default)]
 pub struct StoreCapacity {
     /// The bytes of different blocks that fit into the nodes.
     bytes: AtomicU64,
     /// The bytes that fit into the memory of the nodes.
     memory_bytes: AtomicU64,
-    /// The average size of the blocks of one node.
+    /// The mean block size on one node.
     block_bytes: AtomicU64,
 }
 
 impl StoreCapacity {
-    /// Returns how many tokens of an engine fit into the nodes; `None` until the capacity and the size of a token are known.
+    /// Returns how many of an engine's tokens fit on the nodes; `None` until the capacity and the token size are known.
     pub fn tokens(&self, engine: EngineTraits) -> Option<u64> {
         self.to_tokens(self.bytes.load(Ordering::Relaxed), engine)
     }
 
-    /// Returns how many tokens of an engine fit into the memory of the nodes; `None` until that is known.
+    /// Returns how many of an engine's tokens fit in node memory; `None` until that is known.
     pub fn memory_tokens(&self, engine: EngineTraits) -> Option<u64> {
         self.to_tokens(self.memory_bytes.load(Ordering::Relaxed), engine)
     }
@@ -35,7 +35,7 @@ impl StoreCapacity {
         }
         let token_bytes = match engine.token_bytes {
             Some(token_bytes) => token_bytes,
-            // Without the connector's own figure, a stored block is assumed to be one block of the engine.
+            // Without a size from the connector, a stored block is assumed to be one engine block.
             None => {
                 let block_tokens = u64::from(engine.block_tokens?);
                 self.block_bytes.load(Ordering::Relaxed).checked_div(block_tokens)?
@@ -44,8 +44,8 @@ impl StoreCapacity {
         capacity_bytes.checked_div(token_bytes)
     }
 
-    /// Reads the capacity of the nodes that are up, and the average size of a stored block, and stores both figures. The
-    /// previous figures stay if the nodes do not answer.
+    /// Reads and stores the capacity of the nodes that are up, and the mean stored block size. The previous values stay if
+    /// the nodes do not respond.
     pub(super) async fn refresh(&self, hearth: &Client) {
         let mut nodes = match hearth.admin().nodes().await {
             Ok(listed) => listed.nodes,
@@ -77,7 +77,7 @@ impl StoreCapacity {
     }
 }
 
-/// Returns the average size of the blocks on a node. The gateway of a tenant sees only the traffic of its namespace.
+/// Returns the mean block size on a node. A tenant's gateway sees only its namespace's traffic.
 fn mean_block_bytes(status: &ReadStatusResponse) -> Option<u64> {
     let Some(store) = &status.store else {
         let usage = status.namespaces.first()?;

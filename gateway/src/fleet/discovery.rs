@@ -1,4 +1,4 @@
-//! Finds the addresses of engines.
+//! Engine address discovery.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,7 +10,7 @@ use rustls::pki_types::ServerName;
 /// Prefix of an engine's URL whose host name resolves to one address for each engine.
 const DNS_PREFIX: &str = "dns+";
 
-/// An engine, or a host name with several of them, as in the setting `engine`.
+/// An engine, or a host name with several engines, as in the `engine` setting.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NamedEngine {
     /// The name in logs, settings and requests.
@@ -51,7 +51,7 @@ impl fmt::Display for NamedEngine {
     }
 }
 
-/// Resolves host names, and remembers the last answers.
+/// Resolves host names, and remembers the last results.
 #[derive(Default)]
 pub(super) struct Resolver {
     /// The engines behind each URL whose host name was resolved.
@@ -59,8 +59,8 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    /// Returns the `engines` of the settings, with each `dns+` host replaced by one engine for each of its addresses. If
-    /// a host name cannot be resolved, the addresses from its last successful resolution are used.
+    /// Returns the configured `engines`, with each `dns+` host replaced by one engine per address. If a host name cannot be
+    /// resolved, the addresses from its last successful resolution are used.
     pub(super) async fn resolve(&mut self, engines: &[NamedEngine]) -> Vec<NamedEngine> {
         self.last_answers.retain(|url, _| engines.iter().any(|engine| engine.url == *url));
         let mut all_engines = Vec::new();
@@ -83,7 +83,7 @@ impl Resolver {
     }
 }
 
-/// Returns one engine for each address of the host in the URL of `engine`, ordered by name.
+/// Returns one engine per address that the host in the `engine` URL resolves to, ordered by name.
 async fn resolve_host(engine: &NamedEngine) -> std::io::Result<Vec<NamedEngine>> {
     let addresses = tokio::net::lookup_host(engine.url.address()).await?;
 

@@ -26,9 +26,9 @@ const _: () = assert!(
 /// Interval at which an engine that has left the settings is checked for remaining requests. It is also the time that a placed
 /// request has to reach that engine.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of reporting a rank to the router. It is short, because the next health check of the engine waits for the report.
+/// Timeout for reporting a rank to the router. It is short, because the engine's next health check waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
+/// Consecutive failed health checks after which an engine counts as down. One is too few, because a busy engine may respond
 /// late.
 const FAILURES_MAX: u32 = 2;
 /// Shortest time between two checks of an engine's template, which applies after a wrong prediction. A check costs about 40
@@ -97,9 +97,8 @@ impl Fleet {
 }
 
 impl FollowedEngine {
-    /// Runs the health checks and the detection of stalls for the engine. Returns when the engine has left the settings
-    /// and has no request any more. The detection of stalls continues until then, so that the last
-    /// requests can still move to other engines.
+    /// Runs the engine's health checks and stall detection. Returns when the engine has been removed from the settings and
+    /// has no requests left. Stall detection continues until then, so that the last requests can still move to other engines.
     pub(super) async fn run(mut self) {
         let fleet = Arc::clone(&self.fleet);
         let engine = Arc::clone(&self.engine);
@@ -203,7 +202,7 @@ impl FollowedEngine {
         self.report(problem);
     }
 
-    /// Returns each of the engine's `models` with the check of its template. An adapter has the check of its base model.
+    /// Returns the engine's `models`, each with its template check. An adapter shares its base model's check.
     async fn check_models(&mut self, models: &[EngineModel], folder: Option<&Path>) -> Vec<EngineServing> {
         self.checks.retain(|name, _| models.iter().any(|model| model.id == *name));
         let mut served = Vec::new();
@@ -258,12 +257,12 @@ impl FollowedEngine {
         check
     }
 
-    /// Whether the earlier check of a chat template can be reused. `candidates` are the model's present tokenizer and
-    /// template files.
+    /// Whether an earlier chat template check can be reused. `candidates` are the model's current tokenizer and template
+    /// files.
     ///
-    /// A check is outdated if these files have changed, if the engine may have restarted, or after
-    /// [`RECHECK_INTERVAL_MAX`]. After [`RECHECK_INTERVAL_MIN`], a wrong prediction of a prompt makes it outdated too.
-    /// The call then clears the engine's record of that prediction.
+    /// A check is outdated if these files have changed, if the engine may have restarted, or after [`RECHECK_INTERVAL_MAX`].
+    /// After [`RECHECK_INTERVAL_MIN`], a prompt misprediction makes it outdated too. The call then clears the engine's record
+    /// of that prediction.
     fn is_current(&self, checked: &CheckedModel, candidates: &[Arc<Model>]) -> bool {
         let Some(checked_at) = checked.checked_at else { return false };
         let has_same_files =
@@ -304,11 +303,11 @@ impl FollowedEngine {
         ));
     }
 
-    /// Reports the size of the cache and the load of each rank to the router, and records the router's name for the rank.
-    /// An engine with Hearth's adapter has chosen that name itself. Any other engine is registered under the gateway's name.
+    /// Reports each rank's cache size and utilization to the router, and records the router's name for the rank. An engine
+    /// with Hearth's adapter has chosen that name itself. Any other engine is registered under the gateway's name.
     ///
     /// # Errors
-    /// The router does not know a rank, or does not answer. The next health check repeats the report.
+    /// The router does not know a rank, or does not respond. The next health check repeats the report.
     async fn report_to_router(&self, hearth: &Client, model: &str) -> Result<(), RouteError> {
         let description = &self.description;
         let mut result = Ok(());

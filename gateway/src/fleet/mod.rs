@@ -1,4 +1,4 @@
-//! The engines: which exist, which answer, and which models they serve.
+//! The engine fleet: which engines exist, which respond, and which models they serve.
 
 mod capacity;
 mod discovery;
@@ -33,8 +33,8 @@ use served_model::{DepartedEngine, EngineServing};
 use shared_queues::share_queues;
 pub use shared_secret::SharedSecret;
 
-/// Interval between two health checks of an engine, two resolutions of host names, and two reads of the nodes' capacity. A
-/// health check also reports the engine to the router.
+/// Interval for engine health checks, host name resolution, and node capacity reads. A health check also reports the engine
+/// to the router.
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the queues of a busy engine are read.
 const QUEUE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,9 +48,9 @@ pub struct FleetSettings {
     pub authorization: Option<HeaderValue>,
     /// The authorities that sign the certificates of engines. If there are none, the public ones do.
     pub authorities: Vec<CertificateDer<'static>>,
-    /// Folder with the tokenizer and the template, or with a subfolder for each model.
+    /// Directory with the tokenizer and the template, or with a subdirectory for each model.
     pub model_folder: Option<PathBuf>,
-    /// The limits of each rank of an engine.
+    /// Per-rank engine limits.
     pub ranks: RankSettings,
     /// For how long an engine that has requests may show no progress.
     pub silence_limits: SilenceLimits,
@@ -66,9 +66,9 @@ pub struct Fleet {
     /// Replaces the default time for which a request waits for the router.
     router_timeout: Option<Duration>,
     models: RwLock<HashMap<String, Arc<ServedModel>>>,
-    /// The placement of each model, by its name and that of its base. It stays as long as requests use it.
+    /// Each model's placement, keyed by its name and its base model's name. It stays as long as requests use it.
     placements: Mutex<HashMap<(String, String), Arc<Placement>>>,
-    /// The engines of the settings, also those that have never answered.
+    /// The configured engines, including those that have never responded.
     engines: Mutex<Vec<Arc<Engine>>>,
     files: ModelFiles,
 }
@@ -101,7 +101,7 @@ impl Fleet {
         self.models.read().get(name).cloned()
     }
 
-    /// The names of all models, in alphabetical order.
+    /// All model names, in alphabetical order.
     pub fn names(&self) -> Vec<String> {
         let mut names: Vec<_> = self.models.read().keys().cloned().collect();
         names.sort_unstable();
@@ -122,8 +122,8 @@ impl Fleet {
         false
     }
 
-    /// Updates the gauges of the engines that are up or down, and of the requests that run or wait. Call it before the
-    /// metrics are rendered.
+    /// Updates the gauges for engines that are up or down, and for requests that run or wait. Call it before the metrics are
+    /// rendered.
     pub fn refresh_metrics(&self) {
         let engines = self.engines.lock().clone();
         let up = engines.iter().filter(|engine| engine.is_available()).count();
@@ -141,11 +141,11 @@ impl Fleet {
         metrics::gauge!("hearth_gateway_open_requests", "state" => "waiting").set(waiting as f64);
     }
 
-    /// Runs one task of health checks for each engine in the `settings`, until the future is dropped or the settings'
-    /// sender is closed.
+    /// Runs one health check task for each engine in the `settings`, until the future is dropped or the settings' sender is
+    /// closed.
     ///
-    /// The list of engines is updated when the settings change, and at regular intervals, because host names may resolve
-    /// to other addresses. The task of a removed engine ends after the engine's last request.
+    /// The engine list is updated when the settings change, and at regular intervals, because host names may resolve to other
+    /// addresses. A removed engine's task exits after the engine's last request.
     pub async fn follow(self: Arc<Self>, mut settings: watch::Receiver<Arc<FleetSettings>>) {
         // The secret is read before any model can be used, so that the first requests find the blocks of other gateways.
         if let Some(hearth) = &self.hearth {
@@ -154,7 +154,7 @@ impl Fleet {
 
         let mut resolver = Resolver::default();
         let mut followed: HashMap<NamedEngine, EngineHandle> = HashMap::new();
-        // Dropping the set ends the checks.
+        // Dropping the set cancels the checks.
         let mut tasks = JoinSet::new();
         loop {
             let current = Arc::clone(&settings.borrow_and_update());
@@ -174,7 +174,7 @@ impl Fleet {
                 }
             }
 
-            // The set keeps the tasks that have ended until they are joined.
+            // The set keeps finished tasks until they are joined.
             while tasks.try_join_next().is_some() {}
             self.forget_departed_engines();
             // An engine that fails or stalls changes the capacity of its models without a successful health check.
@@ -190,8 +190,7 @@ impl Fleet {
         }
     }
 
-    /// Reads the capacity of the nodes and the secret of the salts at regular intervals. Returns only if the gateway has no
-    /// cluster.
+    /// Periodically reads the node capacity and the salt secret. Returns only if the gateway has no cluster.
     pub async fn follow_cluster(self: Arc<Self>) {
         let Some(hearth) = &self.hearth else { return };
         loop {
@@ -212,10 +211,9 @@ impl Fleet {
         }
     }
 
-    /// Records that an engine now serves exactly the models in `served`, and updates the placements and queues of all
-    /// models.
+    /// Records that an engine now serves exactly the models in `served`, and updates all models' placements and queues.
     ///
-    /// A model that loses its last engine is removed, unless an engine of the model has recently left the settings and
+    /// A model that loses its last engine is removed, unless one of its engines was recently removed from the settings and
     /// may be replaced.
     fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], ranks: RankSettings) {
         // The lock makes changes of several engines wait for each other.
@@ -244,11 +242,11 @@ impl Fleet {
         share_queues(models.values().filter(|model| model.has_engines()).collect());
     }
 
-    /// Builds the entry of the model `name` for a new list of `engines`, and passes these engines to the model's
-    /// placement. `old` is the previous entry, if the model had one.
+    /// Builds the entry for the model `name` from a new list of `engines`, and passes these engines to the model's placement.
+    /// `old` is the previous entry, if the model had one.
     ///
-    /// Without engines, the model stays only if one of its engines has recently left the settings, so that requests can
-    /// wait for a successor. Otherwise the result is `None`.
+    /// Without engines, the model stays only if one of its engines was recently removed from the settings, so that requests
+    /// can wait for a successor. Otherwise the result is `None`.
     fn with_engines(
         &self,
         name: &str,
@@ -317,7 +315,7 @@ impl Fleet {
     }
 }
 
-/// Replaces the entry of an `engine` in the list of a model's `engines`. Without a `serving`, the entry is removed.
+/// Replaces the entry for `engine` in a model's `engines`. Without a `serving`, the entry is removed.
 fn replace_serving(engines: &mut Vec<EngineServing>, engine: &Arc<Engine>, serving: Option<&EngineServing>) {
     let position = engines.iter().position(|other| Arc::ptr_eq(&other.engine, engine));
     match (position, serving) {

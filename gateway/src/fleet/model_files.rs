@@ -1,4 +1,4 @@
-//! The tokenizers and templates of models, which are read again when their files change.
+//! Model tokenizers and templates, which are reloaded when their files change.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use crate::model::{Model, find_folder};
 /// Files that determine prompts.
 const FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
-/// A folder, and when its files were changed.
+/// A directory, and its files' modification times.
 #[derive(PartialEq, Eq, Hash)]
 struct FolderVersion {
     folder: PathBuf,
@@ -31,11 +31,11 @@ impl ModelFiles {
     /// Loads the tokenizers and chat templates that may belong to the model `name`, and returns them with the most
     /// probable one last.
     ///
-    /// Three places are tried in this order: the operator's `folder`, the place `root` that the engine reports (a folder,
-    /// or a name on a model hub), and the subfolder `name` of `folder`.
+    /// Three places are tried in this order: the operator's `folder`, the place `root` that the engine reports (a directory,
+    /// or a name on a model hub), and the subdirectory `name` of `folder`.
     ///
     /// # Errors
-    /// No folder has valid files.
+    /// No directory has valid files.
     pub(super) async fn find(
         &self,
         name: &str,
@@ -56,8 +56,8 @@ impl ModelFiles {
         if models.is_empty() { Err(last_error) } else { Ok(models) }
     }
 
-    /// Returns the tokenizer and the chat template in a folder. They are read from disk only if they are not in memory,
-    /// or if a file's modification time has changed.
+    /// Returns the tokenizer and the chat template in a directory. They are read from disk only if they are not in memory, or
+    /// if a file's modification time has changed.
     async fn read(&self, folder: PathBuf) -> anyhow::Result<Arc<Model>> {
         let modified_at = FILES.map(|file| modification_time(&folder.join(file)));
         let version = FolderVersion { folder: folder.clone(), modified_at };
@@ -76,7 +76,7 @@ impl ModelFiles {
 
 /// Returns the subfolder with the `name` of a model, if it exists.
 fn find_subfolder(folder: &Path, name: &str) -> Option<PathBuf> {
-    // The name comes from an engine, and must not lead out of the folder.
+    // The name comes from an engine, and must not escape the directory.
     if name.starts_with('/') || name.contains("..") {
         return None;
     }

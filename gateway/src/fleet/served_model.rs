@@ -15,11 +15,11 @@ const REPLACEMENT_TIME: Duration = Duration::from_secs(900);
 pub struct ServedModel {
     /// The name in requests.
     pub name: String,
-    /// The name of the model of which this is an adapter; otherwise its own name.
+    /// The base model's name for an adapter; otherwise the model's own name.
     pub base: String,
     /// The tokenizer and the chat template, if they predict the prompts of an engine.
     pub files: Option<Arc<Model>>,
-    /// The changes of messages that the templates of the engines need.
+    /// The message rewrites that the engines' templates need.
     pub rewrites: Rewrites,
     /// Chooses one of the model's engines for each request.
     pub placement: Arc<Placement>,
@@ -63,7 +63,7 @@ impl PartialEq for EngineServing {
 }
 
 impl EngineServing {
-    /// Logs advice if this engine's prompts or context window differ from those of another engine of the model.
+    /// Logs advice if this engine's prompts or context window differ from another engine's for the same model.
     fn advise_on_differences(&self, other: &Self) {
         let are_comparable = self.check.can_tokenize() && other.check.can_tokenize();
         if are_comparable && self.check.engine_tokens != other.check.engine_tokens {
@@ -142,12 +142,12 @@ impl ServedModel {
             .min_by_key(|engine| engine.request_count())
     }
 
-    /// Whether the templates of all engines lack a way to turn reasoning off.
+    /// Whether no engine's template can turn reasoning off.
     pub fn always_reasons(&self) -> bool {
         self.engines.iter().all(|serving| serving.check.always_reasons)
     }
 
-    /// Returns the traits of the engine with the largest tokens, which decides how many tokens fit into Hearth.
+    /// Returns the traits of the engine with the most bytes per token, which determines how many tokens fit into Hearth.
     pub fn largest_traits(&self) -> Option<EngineTraits> {
         self.engines.iter().map(|serving| serving.engine.traits()).max_by_key(|traits| traits.token_bytes)
     }

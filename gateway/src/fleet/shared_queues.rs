@@ -15,12 +15,12 @@ struct QueueOwner<'a> {
     engines: BTreeSet<*const Engine>,
 }
 
-/// Assigns a request queue to each model, so that models on the same engines share one limit of running requests. A model
-/// uses the queue of another model if it runs on at least half of that model's engines, and on no other engine.
+/// Assigns a request queue to each model, so that models on the same engines share one concurrency limit. A model uses
+/// another model's queue if it runs on at least half that model's engines, and on no other engine.
 ///
-/// LoRA adapters and further names of a model use the same memory as the model. Half of the engines suffice, so that an
-/// adapter keeps its queue while a new engine loads it. With fewer engines, the adapter's requests could fill the queue
-/// while most engines are idle.
+/// LoRA adapters and a model's additional names use the same memory as the model. Half the engines suffice, so that an
+/// adapter keeps its queue while a new engine loads it. With fewer engines, the adapter's requests could fill the queue while
+/// most engines are idle.
 pub(super) fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
     // Of models with equally many engines, a base model owns the queue, so that it stays while adapters are loaded and
     // unloaded.

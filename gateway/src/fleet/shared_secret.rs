@@ -1,4 +1,4 @@
-//! The secret of the default cache salts, which the gateways of a cluster share.
+//! The secret behind the default cache salts, which a cluster's gateways share.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,7 +7,8 @@ use parking_lot::RwLock;
 
 /// The cluster's secret, or a random one until the cluster has returned its own.
 ///
-/// A random secret is as private as the shared one. Its blocks are only of no use to other gateways, or after a restart.
+/// A random secret is as private as the shared one. Its only drawback is that its blocks cannot be reused by other gateways,
+/// or after a restart.
 pub struct SharedSecret {
     current: RwLock<SaltSecret>,
     /// True until the first warning or the first success.

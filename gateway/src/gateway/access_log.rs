@@ -1,4 +1,4 @@
-//! The access log, which has one line for each request of a client.
+//! The access log, with one line per client request.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const ID_BYTES_MAX: usize = 128;
 /// The status of a request whose client has disconnected before the response, as in nginx.
 const CLIENT_GONE: u16 = 499;
 
-/// The line of one request. It is written when the last owner drops it, which for a stream is at the end of the answer.
+/// One request's log line. It is written when the last owner drops it, which for a stream is when the response ends.
 pub struct AccessRecord {
     /// The client's `x-request-id`, or a new id.
     pub id: HeaderValue,
@@ -39,8 +39,8 @@ pub struct AccessDetails {
 }
 
 impl AccessRecord {
-    /// Begins the log record of a request, and starts to measure its duration. The request keeps a valid `x-request-id`
-    /// of its client, and otherwise gets a new id.
+    /// Creates a request's log record, and starts timing the request. The request keeps its client's `x-request-id` if that
+    /// is valid, and otherwise gets a new id.
     pub fn new<B>(request: &Request<B>) -> Self {
         let id = match request.headers().get("x-request-id") {
             Some(id) if is_valid_id(id) => id.clone(),
@@ -54,7 +54,7 @@ impl AccessRecord {
         }
     }
 
-    /// Locks and returns the details, so that each stage of the request can add what it knows.
+    /// Locks and returns the details, so that each request stage can add what it knows.
     pub fn details(&self) -> MutexGuard<'_, AccessDetails> {
         self.details.lock()
     }

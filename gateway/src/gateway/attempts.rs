@@ -1,7 +1,7 @@
-//! Finds an engine that begins to answer a request, while engines come and go.
+//! The retry loop that finds an engine to start a response, while engines come and go.
 //!
-//! A request that has no answer yet can be repeated. It ends without one only if it is invalid, if it has failed
-//! [`FAILURES_MAX`] times or on all engines that work, or if it has waited for its limit.
+//! A request can be retried until its response starts. It ends without a response only if it is invalid, if it has failed
+//! [`FAILURES_MAX`] times or on all working engines, or if it has reached its wait limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,13 +33,13 @@ const _: () = assert!(
     "a request notices the end of a pause only at its next check"
 );
 
-/// An answer whose first chunk has arrived.
+/// A response whose first chunk has arrived.
 pub(super) struct StartedOutput {
     pub(super) turn: QueueSlot,
     pub(super) placed: PlacedRequest,
     pub(super) usage: UnfinishedUsage,
     pub(super) stream: OutputStream,
-    /// The first chunk; `None` if the answer is empty.
+    /// The first chunk; `None` if the response is empty.
     pub(super) first: Option<Value>,
 }
 
@@ -72,14 +72,14 @@ impl Attempts {
         }
     }
 
-    /// Sends the request to one engine after another, until an engine returns the first chunk of an answer.
+    /// Sends the request to one engine after another, until an engine returns the first response chunk.
     ///
-    /// `clock` limits the total time that the request waits. `writer` is present for a streamed answer, and sends pings
-    /// to the client meanwhile.
+    /// `clock` limits the total time that the request waits. `writer` is present for a streaming response, and sends pings to
+    /// the client meanwhile.
     ///
     /// # Errors
-    /// [`ErrorKind::AttemptsExhausted`] if the request may be what makes engines fail, [`ErrorKind::Overloaded`] at the limit
-    /// of the wait, and otherwise the error of the last engine.
+    /// [`ErrorKind::AttemptsExhausted`] if the request may be what makes engines fail, [`ErrorKind::Overloaded`] at the wait
+    /// limit, and otherwise the last engine's error.
     pub(super) async fn start(
         mut self,
         prepared: &mut EngineRequest,
@@ -104,7 +104,8 @@ impl Attempts {
                 Err(error) => error,
             };
 
-            // With its turn, the request would enter another engine that has no capacity, and all waiting ones would follow.
+            // If it kept its queue slot, the request would enter another engine that has no capacity, and all waiting
+            // requests would follow.
             if let Some(turn) = &self.turn {
                 turn.suspend();
             }
@@ -127,11 +128,11 @@ impl Attempts {
 
     /// Waits until the request may be sent, and returns the rank that is chosen for it.
     ///
-    /// The request waits for a usable engine, then for its turn in the queue, and then for other requests that compute a
-    /// prefix of its prompt. The turn and the registration of the prompt are stored in `self`, so a later attempt keeps
-    /// its age in the queue, and does not wait for the prefix again.
+    /// The request waits for a usable engine, then for its queue slot, and then for other requests that compute a prefix of
+    /// its prompt. The slot and the prompt registration are stored in `self`, so a later attempt keeps its age in the queue,
+    /// and does not wait for the prefix again.
     ///
-    /// Fails at the limit of the `clock`, or if too many requests wait.
+    /// Fails at the `clock` limit, or if too many requests wait.
     async fn wait_for_rank(
         &mut self,
         prepared: &EngineRequest,
@@ -144,9 +145,9 @@ impl Attempts {
         let tenant = &prepared.tenant;
 
         loop {
-            // Without an engine, pings are sent only if the response has begun already. A first ping would send the status
-            // 200. The request could then no longer end with an error status and `Retry-After`, and the client's own timeout
-            // would not expire.
+            // Without an engine, pings are sent only if the response has already started. A first ping would send status 200,
+            // so the request could no longer fail with an error status and `Retry-After`, and the client's own timeout would
+            // not expire.
             let open_writer = writer.as_deref_mut().filter(|writer| writer.has_responded());
             EventWriter::with_pings(open_writer, answer, self.wait_for_usable_engine(clock.deadline()))
                 .await?;
@@ -194,8 +195,8 @@ impl Attempts {
         }
     }
 
-    /// Waits until the tenant may use tokens again. A ping has sent the status 200, so the client can no longer receive the
-    /// status 429, and would not retry.
+    /// Waits until the tenant may use tokens again. A ping has sent status 200, so the client can no longer receive status
+    /// 429, and would not retry.
     async fn wait_for_allowance(
         &mut self,
         wait: Duration,
@@ -228,8 +229,8 @@ impl Attempts {
         Ok(())
     }
 
-    /// Sends the request to the rank in `placed`, and waits for the first chunk of the answer. Reports the first token to
-    /// the placement, so that requests that wait for this prompt continue.
+    /// Sends the request to the rank in `placed`, and waits for the first response chunk. Reports the first token to the
+    /// placement, so that requests that wait for this prompt continue.
     ///
     /// The engine computes `tokens` of the prompt, for which the tenant is charged. `wait_max` is the time that the request may still wait. It applies if the engine
     /// stalls and no other engine is available.
@@ -251,8 +252,8 @@ impl Attempts {
         // If the client disconnects, only a stream has shown how much the engine has generated.
         usage.tokens = if is_streamed { tokens } else { estimate_charge(prepared, tokens) };
 
-        // An answer that is not streamed does not show its first token, for which other requests may wait. The token is
-        // therefore reported at its expected time. This future never ends, so it does not end the attempt.
+        // A non-streaming response does not reveal its first token, for which other requests may wait. The token is therefore
+        // reported at its expected time. This future never completes, so it does not end the attempt.
         let report_in_time = async {
             sleep(placed.first_token_after).await;
             if let Some(prefill) = prefill.take() {
@@ -349,10 +350,10 @@ impl Attempts {
         Ok(())
     }
 
-    /// Returns the error for the client of a request whose wait has ended with `error`.
+    /// Returns the client-facing error for a request whose wait ended with `error`.
     ///
-    /// A request that has crashed all engines of a small fleet ends here, and must not return when they have restarted. A
-    /// single failure is no sign of that, because all requests of an engine fail with it.
+    /// A request that has crashed all engines in a small fleet ends here, and must not return when they have restarted. A
+    /// single failure is no sign of that, because all requests on an engine fail with it.
     fn end_wait(&self, error: ApiError) -> ApiError {
         if self.failure_count > 1 && error.kind.retry_after_s().is_some() {
             return exhausted_error(self.last_error.as_ref().unwrap_or(&error));
@@ -369,8 +370,8 @@ impl Attempts {
     }
 }
 
-/// Returns the tokens that a request is charged until the engine reports its usage: the `prompt_tokens` that are computed, and
-/// the longest output of all choices but one. A request can thus overdraw its tenant's allowance by only one answer.
+/// Returns the tokens that a request is charged until the engine reports its usage: the `prompt_tokens` that are computed,
+/// and the longest output of all choices but one. A request can thus overdraw its tenant's allowance by only one response.
 fn estimate_charge(prepared: &EngineRequest, prompt_tokens: usize) -> usize {
     prepared.choice_tokens_max.saturating_mul(prepared.request.choices - 1).saturating_add(prompt_tokens)
 }
@@ -388,8 +389,8 @@ fn exhausted_error(cause: &ApiError) -> ApiError {
     ApiError { message, kind: ErrorKind::AttemptsExhausted }
 }
 
-/// Returns how much of a failed attempt counts against the request's limit of waiting. That is the whole time since
-/// `sent_at` if the engine has not accepted the request, and otherwise only the time since the engine's last progress.
+/// Returns how much of a failed attempt counts against the request's wait limit. That is the whole time since `sent_at` if
+/// the engine has not accepted the request, and otherwise only the time since the engine's last progress.
 fn wasted_time(engine: &Engine, error: &ApiError, sent_at: Instant) -> Duration {
     let attempt_time = sent_at.elapsed();
     let is_unaccepted = matches!(error.kind, ErrorKind::Overloaded | ErrorKind::EngineUnreachable);
@@ -404,7 +405,7 @@ fn wasted_time(engine: &Engine, error: &ApiError, sent_at: Instant) -> Duration 
 /// Waits until a request should leave its `engine` because the engine has stalled, and returns the error that ends the
 /// attempt. Never returns while the engine works.
 ///
-/// The request leaves at once if another engine is available. Otherwise it stays for up to `wait_max` of silence, because
+/// The request leaves immediately if another engine is available. Otherwise it stays for up to `wait_max` of silence, because
 /// the engine may recover.
 async fn leave_stalled_engine(
     served: &ServedModel,

@@ -1,10 +1,10 @@
-//! Decides what the store does with the blocks of a request: which are retained, and which are demoted.
+//! Cache hints for a request's blocks: which blocks the store retains, and which it demotes.
 //!
 //! Demotion beats LRU at every cache size. Retention does not raise the hit rate, but is a promise to one client, within its
-//! tenant's budget (`bench/results/policy.md`).
+//! tenant's budget (docs/internals/gateway.md).
 //!
-//! vLLM receives the hints with the request, because only the engine knows the keys of the answer and of prompts with
-//! images. SGLang's OpenAI-compatible paths accept none, so the router carries them out after the answer.
+//! vLLM receives the hints with the request, because only the engine knows the keys for the output and for prompts with
+//! images. SGLang's OpenAI-compatible paths accept no hints, so the router applies them after the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,15 +21,15 @@ use crate::protocols::hints::MarkerPosition;
 use crate::sessions::SessionTurn;
 use crate::tenants::{RetainedPrefix, Retention, ServedPrompt, Tenant};
 
-/// Eviction priority of retained blocks. The default of a block is 35.
+/// Eviction priority for retained blocks. The default priority is 35.
 const RETAINED_PRIORITY: u32 = 90;
-/// Time after an answer for which the tools and the instructions of its prompt are retained. They outlive the conversation,
-/// because other conversations begin with them too.
+/// How long a prompt's tools and instructions are retained after the response. They outlive the conversation, because other
+/// conversations start with them too.
 const INSTRUCTIONS_DURATION: Duration = Duration::from_secs(600);
-/// Largest number of cache markers in the conversation that have an effect, as in Anthropic's API. Each marker may cost one
-/// rendering of its prefix.
+/// Maximum cache markers that take effect in a conversation, as in Anthropic's API. Each marker may cost one rendering of its
+/// prefix.
 const MARKERS_MAX: usize = 4;
-/// A number of items or parts that includes all of them.
+/// An item or part count that means "all".
 const ALL: usize = usize::MAX;
 
 /// Ranges of a prompt's tokens, with what happens to their blocks.
@@ -45,7 +45,7 @@ pub(super) struct BlockHints {
     urgency: Option<&'static str>,
 }
 
-/// A request whose hints the router carries out.
+/// A request whose hints the router applies.
 pub(super) struct HintedRequest<'a> {
     pub(super) served: &'a ServedModel,
     pub(super) tenant: &'a Arc<Tenant>,
@@ -69,8 +69,8 @@ pub(super) struct ContinuedPrompt {
     own_from: usize,
 }
 
-/// Returns the prefixes of a prompt whose blocks should be evicted later than others: those that the client has marked,
-/// and the tools with the instructions. The tenant's budget is not applied yet.
+/// Returns the prompt prefixes whose blocks should be evicted later than others: those that the client has marked, and the
+/// tools with the instructions. The tenant's budget is not applied yet.
 ///
 /// `prefix_tokens(item_count, part_count)` returns the number of tokens up to that [`MarkerPosition::Items`].
 pub(super) fn prefixes_to_retain(
@@ -95,8 +95,8 @@ pub(super) fn prefixes_to_retain(
             MarkerPosition::Items { item_count: 0, .. } => prefix_tokens(instruction_count, ALL),
             MarkerPosition::Items { item_count, part_count } => prefix_tokens(item_count, part_count),
             MarkerPosition::Tokens(end) => end.min(prompt_tokens),
-            // The result is always `prompt_tokens`. `prefix_tokens` is called because it caches the length of this
-            // prompt, whose end the next request may mark.
+            // The result is always `prompt_tokens`. `prefix_tokens` is called because it caches this prompt's length, whose
+            // end the next request may mark.
             MarkerPosition::Prompt => prefix_tokens(ALL, ALL).max(prompt_tokens),
         };
         prefixes.push(RetainedPrefix { tokens, duration: marker.duration, is_marked: true });
@@ -111,8 +111,8 @@ pub(super) fn prefixes_to_retain(
 }
 
 impl BlockHints {
-    /// Decides the urgency of a request's loads, and which of its blocks are demoted, that is, evicted early. The caller
-    /// adds the retention.
+    /// Decides a request's load urgency, and which of its blocks are demoted, that is, evicted early. The caller adds the
+    /// retention.
     ///
     /// If the request ends its conversation, the blocks that only this session uses are demoted. Otherwise the prompt
     /// gets an id, by which a later request can demote them. `prefix_tokens(item_count, part_count)` returns the number
@@ -143,9 +143,9 @@ impl BlockHints {
         hints
     }
 
-    /// Returns the hints as the JSON object `kv_hints`, which Hearth's connector in the engine reads from a request;
-    /// `None` if there are no hints. `ended` are the ids of earlier prompts that no request will continue, and whose
-    /// blocks are demoted too.
+    /// Returns the hints as the JSON object `kv_hints`, which Hearth's connector in the engine reads from a request; `None`
+    /// if there are no hints. `ended` identifies earlier prompts that no request will continue, and whose blocks are demoted
+    /// too.
     pub(super) fn to_envelope(&self, prompt: &Prompt, ended: &[Uuid]) -> Option<Value> {
         let mut actions = Vec::new();
         for range in self.retained_ranges(prompt) {
@@ -181,7 +181,7 @@ impl BlockHints {
         Self { retention, urgency: Some("background"), ..Self::default() }
     }
 
-    /// Returns the start of the tokens that are demoted after the answer. `is_last` states that the answer has ended the
+    /// Returns the first token position that is demoted after the response. `is_last` is true if the response ended the
     /// conversation.
     pub(super) fn demoted_from(&self, is_last: bool) -> Option<usize> {
         match self.continued {
@@ -190,7 +190,7 @@ impl BlockHints {
         }
     }
 
-    /// Sends the hints to the router, after the engine has answered. The tenant's memory keeps the prompt, so that a later
+    /// Sends the hints to the router, after the engine has responded. The tenant's memory keeps the prompt, so that a later
     /// request can demote the blocks that it no longer has.
     pub(super) fn send_to_router(&self, request: &HintedRequest<'_>) {
         let served_prompts = &request.tenant.memory().served_prompts;
@@ -223,7 +223,7 @@ impl BlockHints {
                 priority: RETAINED_PRIORITY,
                 duration_ms,
             });
-            // The prompt of a speculative prefill may be shorter than that of its request.
+            // A speculative prefill's prompt may be shorter than its request's prompt.
             retained_tokens = tokens.min(request.tokens.len());
         }
         // The router hashes all tokens that it receives, and most requests retain only their instructions.
@@ -234,8 +234,8 @@ impl BlockHints {
         }
     }
 
-    /// Returns the length in tokens of each retained prefix, from the shortest to the longest. Each comes with the longest
-    /// duration of the prefixes that contain it, in milliseconds.
+    /// Returns each retained prefix's length in tokens, shortest first. Each comes with the longest duration among the
+    /// prefixes that contain it, in milliseconds.
     fn retained_prefixes(&self) -> Vec<(usize, u64)> {
         let prefixes = &self.retention.prefixes;
         debug_assert!(prefixes.is_sorted_by_key(|prefix| prefix.tokens));
@@ -249,7 +249,7 @@ impl BlockHints {
         retained
     }
 
-    /// Converts the retained prefixes to consecutive ranges of tokens, as payloads of `kv.retain`.
+    /// Converts the retained prefixes to consecutive token ranges, as `kv.retain` payloads.
     fn retained_ranges(&self, prompt: &Prompt) -> Vec<Value> {
         let mut ranges = Vec::new();
         let mut token_start = 0;
@@ -268,7 +268,7 @@ impl BlockHints {
 }
 
 impl HintedRequest<'_> {
-    /// Demotes the blocks of an `earlier` prompt of the session that this request lacks.
+    /// Demotes the blocks from the session's `earlier` prompt that this request does not have.
     fn demote_rest_of(&self, earlier: &ServedPrompt) {
         if earlier.model != self.served.name || earlier.cache_salt.as_deref() != self.cache_salt {
             return;

@@ -1,4 +1,4 @@
-//! The request that an engine receives, how it is repeated after a refusal, and what its answer shows about the engine.
+//! The request that an engine receives, how it is retried after a refusal, and what its response shows about the engine.
 
 use std::sync::Arc;
 
@@ -33,10 +33,10 @@ pub struct EngineRequest {
     pub(super) served: Arc<ServedModel>,
     pub(super) tenant: Arc<Tenant>,
     pub(super) policy: Arc<Policy>,
-    /// The name of the request's session, which begins with the name of the tenant.
+    /// The request's session name, which starts with the tenant name.
     pub(super) session: String,
     pub(super) parent: Option<String>,
-    /// The relation of the request to the earlier ones of its session.
+    /// How the request relates to earlier requests in its session.
     pub turn: SessionTurn,
     /// The media in tool results that a note has replaced.
     pub omitted_media: OmittedMedia,
@@ -50,7 +50,7 @@ pub struct EngineRequest {
     pub(super) choice_tokens_max: usize,
 }
 
-/// What happens to the client's limit of the length of an answer.
+/// What happens to the client's output length limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum OutputLimit {
     /// The request has no limit, or no conversation. The gateway changes nothing.
@@ -61,10 +61,10 @@ enum OutputLimit {
     Removed,
 }
 
-/// Makes vLLM publish the cached blocks of a prompt again. The router needs this only for a registered engine without Hearth's
+/// Makes vLLM republish a prompt's cached blocks. The router needs this only for a registered engine without Hearth's
 /// adapter, whose hashes it cannot compute.
 ///
-/// *Source*: `kv_cache_report_mode` of vLLM 0.32.
+/// *Source*: `kv_cache_report_mode` in vLLM 0.32.
 fn request_all_events(engine: &Engine, body: &mut EngineBody<'_>) {
     let traits = engine.traits();
     if traits.is_sglang
@@ -85,12 +85,12 @@ impl EngineRequest {
         Predictor { served, tenant, request, provenance, rewrites: policy.rewrites }
     }
 
-    /// Sends the request to the rank on which it is `placed`, and returns the stream of the answer with its first chunk.
+    /// Sends the request to the rank on which it is `placed`, and returns the response stream with its first chunk.
     ///
-    /// After three kinds of refusals, the request is changed and sent to the rank again. If the limit of the answer does
-    /// not fit into the context window, the limit is removed, and the engine applies its own. If the model cannot turn
-    /// reasoning off, the effort becomes `low`. If tool results have media, some are replaced by a note, because the
-    /// client would send them again with every later request.
+    /// After three kinds of refusals, the request is changed and sent to the rank again. If the output limit does not fit
+    /// into the context window, the limit is removed, and the engine applies its own. If the model cannot turn reasoning off,
+    /// the effort becomes `low`. If tool results have media, some are replaced by a note, because the client would send them
+    /// again with every later request.
     pub(super) async fn begin(
         &mut self,
         placed: &PlacedRequest,
@@ -141,8 +141,8 @@ impl EngineRequest {
         }
     }
 
-    /// Builds the request that an `engine` receives: the client's fields with the cache salt, the priority and the hints
-    /// for Hearth's connector. `ended` are the ids of earlier prompts whose blocks the hints demote.
+    /// Builds the request that an `engine` receives: the client's fields with the cache salt, the priority and the hints for
+    /// Hearth's connector. `ended` identifies earlier prompts whose blocks the hints demote.
     pub(super) fn body(&self, engine: &Engine, ended: &[Uuid]) -> EngineBody<'_> {
         let request = &self.request;
         let mut fields = request.fields.clone();
@@ -175,14 +175,14 @@ impl EngineRequest {
         EngineBody { protocol: request.protocol, fields, conversation: &self.conversation }
     }
 
-    /// Whether the request is that of a subagent, which has finished because its `answer` calls no further tool.
+    /// Whether the request comes from a subagent that has finished because its `answer` calls no further tool.
     pub(super) fn ends_subagent(&self, answer: &Answer) -> bool {
         let hints = &self.request.hints;
         hints.parent.is_some() && !hints.is_prewarm && answer.stop == StopReason::EndOfTurn
     }
 
-    /// Sends the hints to the router, for an engine that receives none. `is_last` states that the conversation has ended
-    /// with the answer.
+    /// Sends the hints to the router, for an engine that receives none. `is_last` is true if the response ended the
+    /// conversation.
     pub(super) fn send_hints_to_router(&self, is_last: bool) {
         // Estimated tokens match no stored block.
         if self.prompt.source == PromptSource::Estimate || !self.served.placement.has_router() {
@@ -214,15 +214,15 @@ impl EngineRequest {
 
     /// Whether a `refusal` concerns the reasoning effort `none`, which the gateway sends for `thinking: disabled`.
     ///
-    /// The check of the chat template cannot find all models that refuse this effort: vLLM renders the requests of
-    /// gpt-oss without the template, but `/tokenize` with it.
+    /// The chat template check cannot find all models that refuse this effort: vLLM renders gpt-oss requests without the
+    /// template, but `/tokenize` with it.
     fn is_effort_refused(&self, refusal: &ApiError) -> bool {
         self.request.disables_thinking && refusal.message.contains("effort")
     }
 
-    /// Requests the reasoning effort `low` in place of `thinking: disabled`, which the engine has refused. The session
-    /// remembers the refusal, so that its later requests are changed before their prompts are predicted. The prediction
-    /// for this request is no longer exact.
+    /// Requests the reasoning effort `low` instead of `thinking: disabled`, which the engine has refused. The session
+    /// remembers the refusal, so that its later requests are changed before their prompts are predicted. The prediction for
+    /// this request is no longer exact.
     fn use_low_effort(&mut self) {
         self.request.replace_disabled_thinking();
         self.turn.update_findings(|findings| findings.refuses_effort_none = true);
@@ -299,9 +299,8 @@ impl EngineRequest {
         }
     }
 
-    /// Checks a complete `answer` for signs of a wrong setup: compares the predicted length of the prompt with the
-    /// engine's count, and logs advice if the engine seems to lack a flag. `usage` is the object `usage` in the engine's
-    /// JSON.
+    /// Checks a complete `answer` for misconfiguration: compares the predicted prompt length with the engine's count, and
+    /// logs advice if the engine seems to be missing a flag. `usage` is the `usage` object in the engine's JSON.
     pub(super) fn examine(&self, engine: &Engine, answer: &Answer, usage: &Value) {
         if self.prompt.is_exact && usage["prompt_tokens"].is_u64() {
             self.check_prediction(engine, answer.usage.prompt_tokens);
@@ -320,9 +319,9 @@ impl EngineRequest {
         }
     }
 
-    /// Compares the predicted length of the prompt with the `reported_tokens` of the engine, and counts the result in the
-    /// metrics. After a wrong prediction, the session uses the next [`PromptSource`] for its prompts, and the engine's
-    /// chat template is examined again.
+    /// Compares the predicted prompt length with the engine's `reported_tokens`, and counts the result in the metrics. After
+    /// a wrong prediction, the session uses the next [`PromptSource`] for its prompts, and the engine's chat template is
+    /// examined again.
     fn check_prediction(&self, engine: &Engine, reported_tokens: usize) {
         let is_right = reported_tokens == self.prompt.tokens.len();
         let result = if is_right { "right" } else { "wrong" };
@@ -343,9 +342,8 @@ impl EngineRequest {
         );
     }
 
-    /// Records the durations and the token counts of a complete answer in the metrics and in the current span, under the
-    /// names that OpenTelemetry defines. `first_token_s` and `total_s` are the seconds until the first and the last
-    /// chunk.
+    /// Records a complete response's durations and token counts in the metrics and in the current span, under the names that
+    /// OpenTelemetry defines. `first_token_s` and `total_s` are the seconds until the first and the last chunk.
     pub(super) fn measure(&self, answer: &Answer, first_token_s: f64, total_s: f64) {
         let Usage { prompt_tokens, cached_tokens, output_tokens, .. } = answer.usage;
         let operation = match self.request.protocol {
@@ -359,7 +357,7 @@ impl EngineRequest {
             ("gen_ai_request_model", hearth_text::name::metric_label(&answer.model)),
         ];
         metrics::histogram!("gen_ai_server_request_duration", &labels).record(total_s);
-        // An answer that is not streamed arrives as a whole.
+        // A non-streaming response arrives in one piece.
         if self.request.is_streamed {
             metrics::histogram!("gen_ai_server_time_to_first_token", &labels).record(first_token_s);
         }
@@ -382,7 +380,8 @@ impl EngineRequest {
     }
 }
 
-/// Sends a body to a rank, and returns the answer with its first chunk. A large answer counts against the memory of `tenant`.
+/// Sends a body to a rank, and returns the response with its first chunk. A large response counts against the memory of
+/// `tenant`.
 async fn begin_answer(
     rank: &EngineRank,
     body: EngineBody<'_>,

@@ -1,4 +1,4 @@
-//! Writes the events of an answer to its client.
+//! The writer that streams response events to the client.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use crate::protocols::{Answer, ApiError, ErrorKind, EventEncoder, OutputEvent};
 
-/// Total time for which an unfinished answer waits while its client's buffer is full. It is short, because the request
+/// Total time for which an unfinished response waits while its client's buffer is full. It is short, because the request
 /// occupies a slot on an engine meanwhile.
 const GENERATING_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Time for which the last events of an answer wait for a slow client. The request no longer occupies an engine then.
+/// How long a response's last events wait for a slow client. The request no longer occupies an engine by then.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Time for which the response headers wait for an engine to accept the request. An error within this time gets its own
 /// HTTP status; a later error is an event.
@@ -20,19 +20,19 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the response headers wait if the request has media. An engine may fetch and decode them for several seconds
 /// before it refuses them, and the status or a header must report that. Load balancers commonly wait for 60 seconds.
 const MEDIA_ACCEPT_TIMEOUT: Duration = Duration::from_secs(45);
-/// Time without an event after which a ping is sent. Claude Code and Codex end a stream that is silent for five minutes.
+/// Time without an event after which a ping is sent. Claude Code and Codex close a stream that is silent for five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 const _: () = assert!(
     ACCEPT_TIMEOUT.as_millis() <= PING_INTERVAL.as_millis(),
     "the first ping is due after the timeout, so a longer one would exceed the interval"
 );
 
-/// Encodes an answer as server-sent events, and puts them into the channel to the client. A closed channel means that the
+/// Encodes a response as server-sent events, and puts them into the channel to the client. A closed channel means that the
 /// client has disconnected.
 pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
-    /// Whether the events that begin the answer were written.
+    /// Whether the response's opening events were written.
     has_started: bool,
     /// Whether the client has received its status, with an event or a ping.
     has_responded: bool,
@@ -61,9 +61,8 @@ impl EventWriter {
         self.has_responded
     }
 
-    /// Postpones the first ping, because the request enters the queue or is about to be sent to an engine.
-    /// A ping would send the status 200,
-    /// so an immediate refusal by the engine could no longer determine the HTTP status. The call does not wait.
+    /// Postpones the first ping, because the request enters the queue or is about to be sent to an engine. A ping would send
+    /// status 200, so an immediate refusal by the engine could no longer determine the HTTP status. The call does not wait.
     pub(super) fn await_acceptance(&mut self, has_media: bool) {
         if !self.has_responded {
             let timeout = if has_media { MEDIA_ACCEPT_TIMEOUT } else { ACCEPT_TIMEOUT };
@@ -96,7 +95,7 @@ impl EventWriter {
         }
     }
 
-    /// Returns the result of `work`. If there is a `writer`, pings are sent meanwhile, so that the client does not end a
+    /// Returns the result of `work`. If there is a `writer`, pings are sent meanwhile, so that the client does not close a
     /// silent stream. If a ping cannot be sent, `work` is dropped and that error is returned.
     pub(super) async fn with_pings<T>(
         writer: Option<&mut Self>,
@@ -117,7 +116,7 @@ impl EventWriter {
         }
     }
 
-    /// Writes the events that begin the answer.
+    /// Writes the response's opening events.
     pub(super) async fn start(&mut self, answer: &Answer) -> Result<(), ApiError> {
         self.has_started = true;
         let events = self.encoder.start(answer);
@@ -130,27 +129,27 @@ impl EventWriter {
         self.send(events).await
     }
 
-    /// Writes a chunk of the engine, if clients of the protocol receive chunks.
+    /// Writes an engine chunk, if the protocol's clients receive chunks.
     pub(super) async fn pass_on(&mut self, chunk: Value, answer: &Answer) -> Result<(), ApiError> {
         let event = self.encoder.pass_on(chunk, answer);
         self.send(event.into_iter().collect()).await
     }
 
-    /// Writes the events that end a complete answer.
+    /// Writes a complete response's closing events.
     pub(super) async fn finish(&mut self, answer: &Answer) -> Result<(), ApiError> {
         self.remaining_wait = ENDING_WAIT_MAX;
         let events = self.encoder.finish(answer);
         self.send(events).await
     }
 
-    /// Reports an error to the client, and ends the stream. If the answer has not started, the error itself is put into
-    /// the channel first, so that the HTTP handler can still choose the status. The error always follows as an event too,
-    /// for a response that has the status 200.
+    /// Reports an error to the client, and closes the stream. If the response has not started, the error itself is put into
+    /// the channel first, so that the HTTP handler can still choose the status. The error always follows as an event too, for
+    /// a response that has status 200.
     pub(super) async fn fail(mut self, error: &ApiError, answer: &Answer) {
         self.remaining_wait = ENDING_WAIT_MAX;
         if !self.has_started {
             let _gone = self.events.send(Err(error.clone())).await;
-            // Clients expect the first events of an answer before an error.
+            // Clients expect the response's opening events before an error.
             let _gone = self.start(answer).await;
         }
         let events = self.encoder.fail(error, answer);

@@ -1,4 +1,4 @@
-//! Serves requests: from the parsed request to the last event of the answer.
+//! Request serving, from the parsed request to the last response event.
 
 mod access_log;
 mod attempts;
@@ -36,10 +36,10 @@ pub use omitted_media::OmittedMedia;
 pub use policy::{ModelAlias, Policy, PriorityOrder};
 use wait::WaitClock;
 
-/// The start of the names of Anthropic's models. Claude Code asks for them in subagents, whatever its main model is.
+/// Anthropic's model name prefix. Claude Code requests these models in subagents, whatever its main model is.
 const CLAUDE_PREFIX: &str = "claude-";
 
-/// All models, and what is known about clients.
+/// The gateway's state: all models, and what is known about clients.
 pub struct Gateway {
     /// The models and their engines.
     pub fleet: Arc<Fleet>,
@@ -50,7 +50,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Returns a gateway for the models of a fleet.
+    /// Returns a gateway for a fleet's models.
     pub fn new(fleet: Arc<Fleet>, policy: Policy) -> Self {
         Self {
             fleet,
@@ -88,11 +88,11 @@ impl Gateway {
     }
 
     /// Returns the model with this name or alias, if one of the tenant's engines serves it. If the tenant has only one model
-    /// besides adapters, the names of Anthropic's models are its aliases.
+    /// besides adapters, Anthropic's model names are its aliases.
     ///
     /// # Errors
-    /// [`ErrorKind::NotFound`], with the names of the tenant's models. [`ErrorKind::Overloaded`] if an engine that has not
-    /// answered yet may serve the model.
+    /// [`ErrorKind::NotFound`], with the tenant's model names. [`ErrorKind::Overloaded`] if an engine that has not responded
+    /// yet may serve the model.
     pub fn model(&self, name: &str, tenant: &Tenant) -> Result<Arc<ServedModel>, ApiError> {
         let policy = self.policy();
         let alias_targets = policy.aliases.iter().filter_map(|alias| alias.resolve(name));
@@ -139,12 +139,12 @@ impl Gateway {
         ApiError { message, kind: ErrorKind::NotFound }
     }
 
-    /// Sends a prepared request to an engine, passes the answer on, and records the outcome in the metrics and in the
-    /// access log `record`. `trace` is the trace of the client, if it has sent one.
+    /// Sends a prepared request to an engine, forwards the response, and records the outcome in the metrics and in the access
+    /// log `record`. `trace` is the client's trace, if it has sent one.
     ///
-    /// With a `writer`, the answer or the error is streamed to the client, and the returned body is empty. Without a
-    /// `writer`, the result is the body of the answer. If the client has asked for it, a background task then prepares
-    /// the next turn of the conversation.
+    /// With a `writer`, the response or the error is streamed to the client, and the returned body is empty. Without a
+    /// `writer`, the result is the response body. If the client has asked for it, a background task then prepares the
+    /// conversation's next turn.
     ///
     /// Dropping the future stops the engine's work on the request.
     ///
@@ -256,8 +256,8 @@ impl Gateway {
         Ok(body)
     }
 
-    /// Gives a request that only announces its conversation an empty answer, without an engine. Returns the body for the
-    /// client, which is empty for a stream.
+    /// Sends an empty response to a request that only announces its conversation, without using an engine. Returns the body
+    /// for the client, which is empty for a stream.
     async fn answer_prewarm(
         prepared: &EngineRequest,
         answer: &mut Answer,
@@ -283,8 +283,8 @@ impl Gateway {
         Ok(Vec::new())
     }
 
-    /// Stores what the tenant's later requests need of a complete answer: the exact arguments of its tool calls, the
-    /// response if it may be continued by its id, and its session.
+    /// Stores what the tenant's later requests need from a complete response: its exact tool call arguments, the response
+    /// itself if it can be continued by id, and its session.
     fn remember(prepared: &EngineRequest, answer: &Answer) {
         let request = &prepared.request;
         let memory = prepared.tenant.memory();
@@ -297,8 +297,8 @@ impl Gateway {
         memory.sessions.record_response(request, &answer.id, &prepared.session);
     }
 
-    /// Completes the hints of a request that `rank` has answered: restarts the retention of the prompt in the tenant's
-    /// budget, and sends the hints that the engine has not received.
+    /// Completes the hints for a request that `rank` has served: restarts the prompt's retention in the tenant's budget, and
+    /// sends the hints that the engine has not received.
     fn finish_hints(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
         let is_last = prepared.ends_subagent(answer);
         self.budgets.renew(&prepared.hints.retention, prepared.hints.demoted_from(is_last));
@@ -314,15 +314,15 @@ impl Gateway {
 /// The parts of an engine's JSON that are needed after the last chunk. Each is null if there was none.
 #[derive(Default)]
 struct EngineOutput {
-    /// The body of an answer that is not streamed.
+    /// A non-streaming response's body.
     body: Value,
     /// The last `usage` object.
     usage: Value,
 }
 
-/// Reads an engine's answer to its end, beginning with the chunk `first`, and collects the output in `answer`. With a
-/// `writer`, the output is also streamed to the client. `usage` grows with each chunk, so that the tenant is charged even
-/// if the answer ends early.
+/// Reads an engine's whole response, starting with the chunk `first`, and collects the output in `answer`. With a `writer`,
+/// the output is also streamed to the client. `usage` grows with each chunk, so that the tenant is charged even if the
+/// response ends early.
 async fn relay_chunks(
     prepared: &EngineRequest,
     first: Option<Value>,
@@ -339,7 +339,7 @@ async fn relay_chunks(
     let mut output = EngineOutput::default();
     let mut next_chunk = first;
     while let Some(mut chunk) = next_chunk {
-        // Each chunk counts as one token, in case the answer ends before the engine reports its usage.
+        // Each chunk counts as one token, in case the response ends before the engine reports its usage.
         usage.tokens += 1;
         for event in reader.read(&mut chunk, answer)? {
             answer.push(&event);

@@ -1,8 +1,8 @@
-//! Prepares the next turn of a conversation while its client runs a tool.
+//! Preparation for a conversation's next turn while its client runs a tool.
 //!
-//! *Speculative prefill* lets an engine compute the start of the next prompt. Some templates leave out the reasoning of
-//! earlier turns, so that prompt differs from what the engine has generated. *Prefetch* brings the stored blocks of the
-//! prompt into the memory of the host that will get it, and needs no engine.
+//! *Speculative prefill* lets an engine compute the start of the next prompt. Some templates leave out reasoning from earlier
+//! turns, so that prompt differs from what the engine has generated. *Prefetch* brings the prompt's stored blocks into memory
+//! on the host that will receive it, and needs no engine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const PREFETCH_CHARGE_TIME: Duration = Duration::from_secs(60);
 
 /// A speculative prefill that waits for its rank.
 struct SpeculativePrefill {
-    /// The previous request with its answer, and with placeholders for the client's next messages.
+    /// The previous request with its response, and with placeholders for the client's next messages.
     prepared: EngineRequest,
     /// Number of tokens that the previous prompt does not have.
     new_tokens: usize,
@@ -67,7 +67,8 @@ pub(super) fn prepare_in_background(fleet: &Arc<Fleet>, mut prepared: EngineRequ
     tokio::spawn(async move { prepare(&fleet, prepared, prefetch_at).await });
 }
 
-/// Carries out the hints for the next turn, if the gateway has memory to spare. The conversation of `prepared` has that turn.
+/// Applies the hints for the next turn, if the gateway has memory to spare. The conversation in `prepared` includes that
+/// turn.
 async fn prepare(fleet: &Fleet, mut prepared: EngineRequest, prefetch_at: Instant) {
     let computes = prepared.request.hints.computes_next_prompt;
     let prefetches = prepared.request.hints.wants_prefetch();
@@ -193,8 +194,8 @@ impl Prefetch {
         }
     }
 
-    /// Prefetches the prompt when it is due, unless the `next_turn` begins first. Returns when the prefetch no longer
-    /// counts against the tenant's budget.
+    /// Prefetches the prompt when it is due, unless the `next_turn` starts first. Returns when the prefetch no longer counts
+    /// against the tenant's budget.
     async fn run(&self, fleet: &Fleet, next_turn: &CancellationToken) {
         let Self { served, tenant, session, digests, hints, prompt, due_at } = self;
         if prompt.source == PromptSource::Estimate {
@@ -245,9 +246,9 @@ impl Prefetch {
     }
 }
 
-/// Appends an answer to its conversation, and placeholders for the client's next messages: a result for each of the last
-/// calls, or else a message of the user. What a template omits depends on the kind of these messages. A conversation that
-/// does not end with output of the model gets none.
+/// Appends a response to its conversation, followed by placeholders for the client's next messages: a result for each of the
+/// last calls, or else a user message. What a template omits depends on which kind follows. A conversation that does not end
+/// with model output gets no placeholders.
 fn append_next_turn(conversation: &mut Conversation, answer: &Answer) {
     let items = &mut conversation.items;
     for generated in &answer.items {

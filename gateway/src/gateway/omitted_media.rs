@@ -1,7 +1,7 @@
-//! The notes that replace images and files in the results of tools, after an engine has refused them.
+//! The notes that replace images and files in tool results, after an engine has refused them.
 //!
-//! An agent cannot take a tool's result back, so it would fail in every later request. Media in any other message are never
-//! replaced, and their sender receives the engine's refusal (INV-SAME). A header of the response reports each note.
+//! An agent cannot retract a tool result, so it would fail in every later request. Media in any other message are never
+//! replaced, and their sender receives the engine's refusal (INV-SAME). A response header reports each note.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::protocols::conversation::{Conversation, ItemContent, Part};
 
 const NOTE: &str = "[An image or a file was omitted here, because the model cannot read it.]";
 
-/// The number of notes in the prompt of a request. The request and its HTTP handler each have a clone.
+/// The number of notes in a request's prompt. The request and its HTTP handler each have a clone.
 #[derive(Clone)]
 pub struct OmittedMedia(Arc<Mutex<NoteCount>>);
 
@@ -42,7 +42,7 @@ impl OmittedMedia {
         true
     }
 
-    /// Returns the number of notes for the header of the response. No media are replaced after this call.
+    /// Returns the number of notes for the response header. No media are replaced after this call.
     pub fn report(&self) -> usize {
         let mut count = self.0.lock();
         count.is_reported = true;

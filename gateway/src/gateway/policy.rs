@@ -28,21 +28,21 @@ pub struct Policy {
     pub wait_limit: Duration,
     /// The tenants, with their keys and limits.
     pub tenants: Tenants,
-    /// Digests of the keys with which `/metrics` shows the names of models and engines.
+    /// Digests of the keys with which `/metrics` shows model and engine names.
     pub metrics_keys: Vec<blake3::Hash>,
     /// The certificate for clients, if they use TLS.
     pub certificate: Option<Arc<CertifiedKey>>,
 }
 
 impl Policy {
-    /// Whether `/metrics` shows the names of models and engines to a caller with this API key. On a gateway that requires
-    /// no keys, every caller sees them.
+    /// Whether `/metrics` shows model and engine names to a caller with this API key. On a gateway that requires no keys,
+    /// every caller sees them.
     pub fn may_read_names(&self, key: &str) -> bool {
         !self.tenants.have_keys() || self.metrics_keys.contains(&blake3::hash(key.as_bytes()))
     }
 }
 
-/// The meaning of `priority` in the requests of an engine.
+/// How an engine interprets `priority` in requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum PriorityOrder {
     /// As SGLang reports it; lower numbers first for other engines.
@@ -64,7 +64,7 @@ pub struct ModelAlias {
 }
 
 impl ModelAlias {
-    /// Returns the name of the model if `name` matches the pattern.
+    /// Returns the model name if `name` matches the pattern.
     pub fn resolve(&self, name: &str) -> Option<&str> {
         if self.matches(name) { Some(&self.model) } else { None }
     }

@@ -1,4 +1,5 @@
-//! The prediction of the tokens that an engine renders for a request. Placement and hints use it, and engines never see it.
+//! Prompt prediction: the tokens that an engine will render for a request. Placement and hints use the prediction, and
+//! engines never see it.
 //!
 //! A prompt is first rendered, which shows how much of its text is new. It then waits for the memory to tokenize that text. A
 //! long conversation with one new message therefore counts as a short prompt.
@@ -19,7 +20,7 @@ use crate::protocols::{ApiError, ErrorKind, GenerateRequest};
 use crate::sessions::PromptSource;
 use crate::tenants::{MediaScope, Tenant};
 
-/// Stands for the text of a message that is not part of a prefix. Real messages do not begin with it.
+/// Placeholder for message text that is not part of a prefix. Real messages do not start with it.
 const UNKNOWN_TEXT: &str = "\u{2}";
 /// An image stands for this many repetitions of its digest, which have about 2,000 tokens, as a screenshot does.
 const MEDIA_REPETITIONS: usize = 40;
@@ -61,7 +62,7 @@ enum PromptText {
     Conversation,
     /// The conversation with texts in place of its media.
     WithoutMedia(Vec<u8>),
-    /// The prompt of a completion or of embeddings.
+    /// A completion or embedding prompt.
     Plain(Vec<u8>),
 }
 
@@ -74,10 +75,10 @@ enum TokenizeMethod {
     Estimate,
 }
 
-/// The result of asking an engine for the tokens of a prompt.
+/// The result of asking an engine to tokenize a prompt.
 enum EngineTokens {
     Received(Arc<[u32]>),
-    /// The engine has not answered in time.
+    /// The engine did not respond in time.
     Late,
     /// No engine could be asked, or it has refused the prompt.
     Unavailable,
@@ -112,7 +113,7 @@ impl RenderedPrompt {
         work: impl FnOnce(Self) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         if matches!(self.method, TokenizeMethod::Engine) {
-            // A slow engine must not occupy the budget of all tenants, so this thread has permits of its own.
+            // A slow engine must not occupy the budget that all tenants share, so this thread has separate permits.
             let mut memory = tenant.open_reservation();
             if let Ok(thread) = Arc::clone(&tenant.memory().tokenizing).try_acquire_owned()
                 && memory.resize(render_bytes).is_ok()
@@ -162,8 +163,8 @@ impl Predictor<'_> {
         if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 
-    /// Encodes the conversation for the engine, and prepares its text for the first source of tokens that can take it. The
-    /// sources are tried in the order of [`PromptSource`], beginning with `first_source`.
+    /// Encodes the conversation for the engine, and prepares its text for the first token source that can handle it. The
+    /// sources are tried in [`PromptSource`] order, starting with `first_source`.
     pub(super) fn render(&self, first_source: PromptSource) -> RenderedPrompt {
         let GenerateRequest { conversation, fields, .. } = self.request;
         if !self.request.protocol.has_conversation() {
@@ -191,13 +192,11 @@ impl Predictor<'_> {
         self.tokenize_with(rendered, &self.request.fields)
     }
 
-    /// Returns the length in tokens of a prefix of the `prompt`, so that hints can refer to it. The prefix consists of
-    /// the tools and the first `item_count` items of the conversation. Of the last of these items, only the first
-    /// `part_count` parts count.
+    /// Returns the token count of a `prompt` prefix, so that hints can refer to it. The prefix consists of the tools and the
+    /// first `item_count` conversation items. In the last of these items, only the first `part_count` parts count.
     ///
-    /// The result is cached under the `digests` of the tools and items, which come from the request's `SessionTurn`. If
-    /// the length is unknown, the length of the whole prompt is returned, so that no block that other sessions share is
-    /// demoted.
+    /// The result is cached under the `digests` of the tools and items, which come from the request's `SessionTurn`. If the
+    /// length is unknown, the whole prompt's length is returned, so that no block that other sessions share is demoted.
     pub(super) fn prefix_tokens(
         &self,
         prompt: &Prompt,
@@ -215,7 +214,7 @@ impl Predictor<'_> {
         let content = (template_arguments(&self.request.fields), prefix_digests, &shortened_last);
         let key = FxBuildHasher.hash_one((&self.served.name, prompt.source, content));
         let token_count = self.tenant.memory().prefix_tokens.optionally_get_with(key, || {
-            // Agents mark the end of their previous prompt, so the length of a whole prompt is remembered too.
+            // Agents mark the end of their previous prompt, so a whole prompt's length is remembered too.
             if whole_item_count == all_items.len() {
                 return Some(prompt.tokens.len());
             }
@@ -227,10 +226,10 @@ impl Predictor<'_> {
         }
     }
 
-    /// Measures a prefix of the `prompt`: tokenizes a conversation with only the tools and the `items`, and returns how
-    /// many of its first tokens equal those of the `prompt`. `shortened_last` replaces the content of the last item.
+    /// Measures a `prompt` prefix: tokenizes a conversation with only the tools and the `items`, and returns how many leading
+    /// tokens match the `prompt`. `shortened_last` replaces the last item's content.
     ///
-    /// Returns `None` if the prefix could not be tokenized by the same source as the `prompt`, because the tokens of two
+    /// Returns `None` if the prefix could not be tokenized by the same source as the `prompt`, because tokens from two
     /// sources cannot be compared.
     fn count_prefix_tokens(
         &self,
@@ -251,7 +250,7 @@ impl Predictor<'_> {
         }
 
         let mut fields = self.request.fields.clone();
-        // The prefix is rendered without the start of an answer, because the prompt has further messages there.
+        // The prefix is rendered without a generation prompt, because the full prompt has more messages there.
         fields.shift_remove("continue_final_message");
         fields.insert("add_generation_prompt".into(), false.into());
         let rendered = self.render_without_media(prefix, &fields, prompt.source);
@@ -321,10 +320,10 @@ impl Predictor<'_> {
         RenderedPrompt { conversation: Vec::new(), text: PromptText::Plain(json), method, is_whole: false }
     }
 
-    /// Returns the first source that can take a prompt: the gateway's copy of the model's files, the engine's `/tokenize`,
+    /// Returns the first source that can handle a prompt: the gateway's copy of the model's files, the engine's `/tokenize`,
     /// or an estimate from the bytes. Sources before `first_source` are skipped, and a very long prompt is always estimated.
     ///
-    /// `input` has the messages and tools of a conversation, and is `None` for a plain prompt.
+    /// `input` has a conversation's messages and tools, and is `None` for a plain prompt.
     fn choose_method(
         &self,
         input: Option<ChatInput>,
@@ -404,8 +403,8 @@ impl Predictor<'_> {
         (conversation, Prompt { is_exact: prompt.is_exact && is_whole, is_late, tokenizer_bytes, ..prompt })
     }
 
-    /// Asks the least busy of the tenant's engines for the tokens of a prompt, and blocks the thread until that engine
-    /// answers or the request times out.
+    /// Asks the tenant's least busy engine to tokenize a prompt, and blocks the thread until that engine responds or the
+    /// request times out.
     fn tokenize_on_engine(&self, conversation: &[u8], fields: &Map<String, Value>) -> EngineTokens {
         let Some(engine) = self.served.tokenizing_engine(&self.tenant.settings.engines) else {
             return EngineTokens::Unavailable;
@@ -423,7 +422,7 @@ impl Predictor<'_> {
     }
 }
 
-/// Returns the tokens of a prompt that the client has sent as a list of token ids.
+/// Returns the tokens for a prompt that the client sent as token ids.
 fn token_ids(prompt: &Value) -> Option<Arc<[u32]>> {
     let ids = prompt.as_array()?;
     ids.iter().map(|id| u32::try_from(id.as_u64()?).ok()).collect()

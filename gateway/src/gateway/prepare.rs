@@ -1,4 +1,4 @@
-//! Prepares a request for an engine: keeps its conversation stable, predicts its prompt and decides its hints.
+//! Request preparation: keeps a request's conversation stable, predicts its prompt and decides its hints.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,13 +20,13 @@ use crate::protocols::{ApiError, ErrorKind, GenerateRequest, Protocol, check_med
 use crate::sessions::{PromptSource, SessionFindings, remove_attribution, session_name};
 use crate::tenants::{ParsedBody, RequestBody, RequestMemory, Tenant};
 
-/// The budget of a tenant in tokens until the capacity of the store is known, if its engines report no context window.
+/// A tenant's token budget until the store capacity is known, if its engines report no context window.
 const FIRST_BUDGET_TOKENS: usize = 128 << 10;
 /// The context window that limits the length of a choice if the engines report none.
 const WINDOW_TOKENS_DEFAULT: usize = 128 << 10;
-/// Limit of the JSON values in the arguments of all calls. Each value is at least two tokens of the prompt.
+/// Maximum JSON values across all tool call arguments. Each value takes at least two prompt tokens.
 const ARGUMENT_VALUES_MAX: usize = 1 << 19;
-/// Limit of the names of unknown fields that are logged.
+/// Maximum unknown field names that are logged.
 const IGNORED_FIELDS_MAX: usize = 64;
 
 /// A request with its model and its whole conversation.
@@ -53,7 +53,7 @@ impl RestoredRequest {
         Predictor { served, tenant, request, provenance, rewrites: policy.rewrites }
     }
 
-    /// Renders and tokenizes the prompt, beginning with `first_source`.
+    /// Renders and tokenizes the prompt, starting with `first_source`.
     async fn predict(self: &Arc<Self>, first_source: PromptSource) -> Result<Prompt, ApiError> {
         let render_bytes = self.memory.render_bytes();
         let restored = Arc::clone(self);
@@ -68,14 +68,13 @@ impl RestoredRequest {
 }
 
 impl Gateway {
-    /// Turns the body of a request into the request for an engine: restores its conversation, records it in its session,
-    /// predicts the tokens of its prompt, and decides which blocks are retained or demoted. Retained prefixes are charged
-    /// to the tenant's budget.
+    /// Turns a request body into an engine request: restores its conversation, records it in its session, predicts its prompt
+    /// tokens, and decides which blocks are retained or demoted. Retained prefixes are charged to the tenant's budget.
     ///
     /// Parsing, rendering and tokenizing each wait for their memory, which only the step before can determine.
     ///
     /// # Errors
-    /// [`ApiError`]: the request is invalid, or exceeds a limit of its tenant.
+    /// [`ApiError`]: the request is invalid, or exceeds a tenant limit.
     pub async fn prepare(
         self: &Arc<Self>,
         protocol: Protocol,
@@ -97,7 +96,7 @@ impl Gateway {
         rendered.run_in_turn(&tenant, render_bytes, finish).await
     }
 
-    /// Returns the number of tokens in the prompt of a request, as an engine counts them if one can.
+    /// Returns a request's prompt token count, as counted by an engine if possible.
     ///
     /// # Errors
     /// As [`prepare`](Self::prepare).
@@ -133,7 +132,7 @@ impl Gateway {
         let began = Instant::now();
         let policy = self.policy();
         let ParsedBody { mut json, memory, mut provenance, parse_time } = body;
-        // Agents choose their fields by the name of the model, so an unknown model is the cause of other errors.
+        // Agents choose their fields by model name, so an unknown model is the root cause of other errors.
         if let Some(name) = json["model"].as_str()
             && let Err(error) = self.model(name, &tenant)
             && error.kind == ErrorKind::NotFound
@@ -262,11 +261,11 @@ impl Gateway {
         Ok(EngineRequest { conversation, prompt, hints, retained_tokens, ..prepared })
     }
 
-    /// Finds the model of a request, and completes and checks the request before its prompt is predicted.
+    /// Finds a request's model, and completes and checks the request before its prompt is predicted.
     ///
-    /// The conversation of a previous response is inserted. If rewrites are on, tool calls get back the arguments that
-    /// the model generated, and Claude Code's billing line is removed, so that the prompt keeps its cached prefix. The
-    /// tenant's cache salt and its limit of priorities are applied too.
+    /// A previous response's conversation is inserted. If rewrites are on, tool calls get back the arguments that the model
+    /// generated, and Claude Code's billing line is removed, so that the prompt keeps its cached prefix. The tenant's cache
+    /// salt and priority limit are applied too.
     fn restore(
         &self,
         request: &mut GenerateRequest,
@@ -308,7 +307,7 @@ impl Gateway {
         Ok(served)
     }
 
-    /// Returns how many tokens of a model a tenant may retain, and publishes that number as a metric. Unless the tenant's
+    /// Returns how many tokens a tenant may retain for a model, and publishes that number as a metric. Unless the tenant's
     /// settings give a number, it is the tenant's weighted share of `retained_percent` of Hearth's capacity.
     fn count_budget_tokens(&self, tenant: &Tenant, served: &ServedModel, policy: &Policy) -> usize {
         let share = policy.retained_percent / 100.0 * tenant.weight_share;
@@ -327,13 +326,12 @@ impl Gateway {
     }
 }
 
-/// Returns the name of a session with that of its tenant in front. Clients choose the names of sessions, so a name is valid
-/// only within one tenant.
+/// Prefixes a session name with its tenant's name. Clients choose session names, so a name is valid only within one tenant.
 fn qualify_session(tenant: &Tenant, session: &str) -> String {
     format!("{}/{session}", tenant.name)
 }
 
-/// Replaces the parts of a request that engines have refused in earlier requests of its session.
+/// Replaces the request parts that engines have refused earlier in the session.
 fn avoid_known_refusals(
     request: &mut GenerateRequest,
     omitted_media: &OmittedMedia,
@@ -347,8 +345,8 @@ fn avoid_known_refusals(
     }
 }
 
-/// Checks the number of tools, and the size of the arguments of calls before they are parsed. Arguments are JSON inside
-/// strings, so the limit on the values of a body does not cover them.
+/// Checks the tool count, and the size of tool call arguments before they are parsed. Arguments are JSON inside strings, so
+/// the body's value limit does not cover them.
 fn check_sizes(conversation: &Conversation) -> Result<(), ApiError> {
     let mut bytes = 0;
     let mut values = 0;

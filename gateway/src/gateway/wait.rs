@@ -1,4 +1,4 @@
-//! The time for which a request waits for an engine, and its limit.
+//! A request's wait time for an engine, and its limit.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use super::AccessRecord;
 pub(super) struct WaitClock<'a> {
     record: &'a AccessRecord,
     limit: Duration,
-    /// The length of the waits that have ended.
+    /// Total duration of the completed waits.
     waited: Duration,
     /// The part of all waits that does not count against the limit.
     excused: Duration,
     /// The start of the current wait; `None` while an engine has the request.
     waiting_since: Option<Instant>,
-    /// Whether the request has ended with an answer or an error. Otherwise its client has given up.
+    /// Whether the request has ended with a response or an error. Otherwise its client has given up.
     has_result: bool,
 }
 
@@ -78,7 +78,7 @@ impl<'a> WaitClock<'a> {
         self.waiting_since = Some(Instant::now());
     }
 
-    /// Ends the measurement for a request that has an answer or an error. A clock that is dropped without this call
+    /// Finishes the measurement for a request that has a response or an error. A clock that is dropped without this call
     /// counts its request as abandoned by the client.
     pub(super) fn finish(mut self) {
         self.has_result = true;

@@ -1,4 +1,4 @@
-//! The rules by which the gateway erases prompts: the purges and the maximum age of its namespace (INV-REVOKE).
+//! The rules by which the gateway erases prompts: its namespace's purges and maximum age (INV-REVOKE).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-/// The rules of a gateway, which change while it runs.
+/// A gateway's erasure rules, which change while it runs.
 pub type SharedErasureRules = Arc<RwLock<ErasureRules>>;
 
 /// When the gateway received a text, and for which models. A text that includes stored ones inherits their provenance.
@@ -18,7 +18,7 @@ pub struct Provenance {
     models: Arc<BTreeSet<String>>,
 }
 
-/// The texts that the gateway must not keep. Each time revokes the texts that were received until then.
+/// The rules for texts that the gateway must not keep. Each timestamp revokes the texts received up to that time.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ErasureRules {
     /// The last time at which the namespace was found deleted or replaced.

@@ -1,4 +1,4 @@
-//! The gateway's memory: its division into budgets of bytes (INV-BOUND), and the erasure of the prompts that it holds.
+//! Gateway memory: its division into byte budgets (INV-BOUND), and erasure of the prompts that it holds.
 
 mod erasure;
 mod preparation;
@@ -12,27 +12,27 @@ pub use preparation::{JOB_BYTES, PreparationBudget, PreparationPermit, run_block
 pub use prompt_cache::{CachedPrompt, PromptCache};
 pub use requests::{MemoryReservation, RequestPool};
 
-/// The default of `--memory`, which equals the request of the Helm chart.
+/// The default `--memory`, which equals the Helm chart's memory request.
 const DEFAULT_BYTES: usize = 2_560 << 20;
-/// The least `--memory`. The part that no budget gets must hold the program and a tokenizer.
+/// The minimum `--memory`. The part outside all budgets must hold the binary and a tokenizer.
 pub const MEMORY_BYTES_MIN: usize = 1 << 30;
 /// Estimated memory of one parsed JSON value without its text.
 pub const VALUE_BYTES: usize = 128;
-/// The memory is divided into this many parts. The budgets get 109 of them. The rest is for the program, and for what the
-/// allocator keeps after a burst.
+/// The memory is divided into this many parts. The budgets get 109 of them. The rest is for the process itself, and for what
+/// the allocator keeps after a burst.
 const PARTS: usize = 160;
 
-/// The tokens of segments, by a digest of their tokenizer, salt and text. A session with 100,000 tokens needs 0.5 MB.
+/// Segment tokens, keyed by a digest of their tokenizer, salt and text. A session with 100,000 tokens needs 0.5 MB.
 pub type SegmentCache = PromptCache<blake3::Hash, Arc<[u32]>>;
 
 /// A purpose with its own budget.
 #[derive(Clone, Copy)]
 pub enum MemoryUse {
-    /// Requests from their first byte to the end of their answer, and the tasks of their hints.
+    /// Requests, from their first byte until their response ends, and their hint tasks.
     Requests,
     /// Parsing, rendering and tokenizing.
     Preparation,
-    /// The tokens of the segments of earlier prompts.
+    /// Tokenized segments from earlier prompts.
     Segments,
     /// Stored responses with their conversations.
     Responses,
@@ -53,7 +53,7 @@ pub struct GatewayMemory {
     pub requests: Arc<RequestPool>,
     /// The memory in which prompts are parsed, rendered and tokenized.
     pub preparation: PreparationBudget,
-    /// The tokens of the segments of earlier prompts, for all models.
+    /// Tokenized segments from earlier prompts, for all models.
     pub segments: SegmentCache,
     /// The rules that all caches of prompts obey.
     pub erasure: SharedErasureRules,
@@ -92,7 +92,7 @@ impl GatewayMemory {
         }
     }
 
-    /// Returns the budget of a purpose for all tenants together.
+    /// Returns the budget for a purpose, across all tenants.
     pub const fn bytes_for(&self, purpose: MemoryUse) -> usize {
         purpose.bytes_of(self.total_bytes)
     }

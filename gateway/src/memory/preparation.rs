@@ -1,8 +1,8 @@
-//! The budget of bytes for parsing, rendering and tokenizing, which need many times the memory of their prompt.
+//! The memory budget for parsing, rendering and tokenizing, which need many times the prompt's size.
 //!
 //! A job waits for its bytes without a thread, and starts in one of two lanes:
 //!
-//! - The *oldest* lane has most of the budget. It starts each tenant's jobs in their order of arrival, so none starves.
+//! - The *oldest* lane has most of the budget. It starts each tenant's jobs in arrival order, so none starves.
 //! - The *shortest* lane starts each tenant's smallest job first, and only if that job leaves as many bytes free as it takes.
 //!   A short prompt therefore waits at most for the jobs that already run in this lane.
 //!
@@ -29,7 +29,7 @@ pub struct PreparationBudget {
     state: Arc<Mutex<BudgetState>>,
 }
 
-/// The place of a job in the line, and then its bytes. Dropping it lets the next jobs start.
+/// A job's place in the queue, and then its reserved bytes. Dropping it lets the next jobs start.
 pub struct PreparationPermit {
     state: Arc<Mutex<BudgetState>>,
     ticket: JobTicket,
@@ -78,9 +78,9 @@ struct JobLine {
 struct Lane {
     capacity_bytes: usize,
     free_bytes: usize,
-    /// The start tag of the last job, in bytes for each unit of weight.
+    /// The last job's start tag, in bytes per unit of weight.
     virtual_time: f64,
-    /// The finish tags of the tenants that are ahead of `virtual_time`.
+    /// Finish tags for the tenants that are ahead of `virtual_time`.
     finish_tags: HashMap<Arc<str>, f64>,
 }
 
@@ -133,7 +133,7 @@ impl PreparationPermit {
 
     /// Waits for the job's bytes, and then runs `work` on a thread that may block.
     ///
-    /// *Cancel safety*: a waiting job leaves the line. A running one keeps its bytes until `work` has returned.
+    /// *Cancel safety*: a waiting job leaves the queue. A running one keeps its bytes until `work` has returned.
     ///
     /// # Errors
     /// As [`run_blocking`].

@@ -1,4 +1,5 @@
-//! A cache for values from which prompts or answers can be recovered. It obeys the gateway's [`ErasureRules`](super::ErasureRules).
+//! A cache for values from which prompts or responses can be recovered. It obeys the gateway's
+//! [`ErasureRules`](super::ErasureRules).
 
 use std::borrow::Borrow;
 use std::hash::Hash;
@@ -10,12 +11,12 @@ use moka::sync::Cache;
 
 use super::{Provenance, SharedErasureRules};
 
-/// Memory of an entry besides the content of its value.
+/// Per-entry memory overhead, excluding the value's content.
 const ENTRY_BYTES: usize = 384;
 /// Time without a use after which an entry is removed. `docs/reference/gateway.md` promises clients a day.
 const IDLE: Duration = Duration::from_secs(24 * 3_600);
 
-/// An LRU cache with a limit of bytes, which neither accepts nor returns a revoked value.
+/// An LRU cache with a byte limit, which neither accepts nor returns a revoked value.
 pub struct PromptCache<K, V> {
     entries: Cache<K, CachedPrompt<V>>,
     rules: SharedErasureRules,
@@ -35,7 +36,7 @@ where
     K: Hash + Eq + Clone + Send + Sync + 'static,
     V: Clone + Send + Sync + 'static,
 {
-    /// Returns an empty cache of at most `bytes_max`. `size_bytes` returns the memory of the content of an entry.
+    /// Returns an empty cache of at most `bytes_max`. `size_bytes` returns the memory that an entry's content uses.
     pub fn new(bytes_max: usize, size_bytes: fn(&K, &V) -> usize, rules: &SharedErasureRules) -> Self {
         let entries = Cache::builder()
             .max_capacity(bytes_max as u64)
@@ -66,7 +67,7 @@ where
         Some(entry.value)
     }
 
-    /// Stores a value, unless it is revoked already, like the answer to a request that began before a purge.
+    /// Stores a value, unless it is already revoked, such as the response to a request that started before a purge.
     pub fn insert(&self, key: K, value: V, provenance: &Provenance) {
         // The lock keeps the rules until the entry exists, so that the erasure after their next change finds it.
         let rules = self.rules.read();

@@ -1,7 +1,8 @@
-//! The memory of the requests in progress, whether they arrive, wait or run.
+//! Memory for in-flight requests, whether they are arriving, waiting or running.
 //!
-//! Half of the pool is guaranteed to the tenants by their weights, so that none can make the requests of another fail
-//! (INV-TENANT). The other half is common. A request that does not fit is refused, because it would hold its body while it waits.
+//! Half of the pool is guaranteed to the tenants by their weights, so that no tenant can make another's requests fail
+//! (INV-TENANT). The other half is shared. A request that does not fit is refused, because it would hold its body while it
+//! waits.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ struct TenantBytes {
     common_bytes: usize,
 }
 
-/// Memory of a [`RequestPool`], which is released when this is dropped.
+/// Memory reserved from a [`RequestPool`], which is released when this is dropped.
 pub struct MemoryReservation {
     pool: Arc<RequestPool>,
     tenant: Arc<str>,
@@ -45,7 +46,7 @@ impl RequestPool {
         Self { capacity_bytes, usage: Mutex::default() }
     }
 
-    /// Returns an empty reservation for a tenant that has `weight_share` of the weights of all tenants.
+    /// Returns an empty reservation for a tenant that has `weight_share` of the total tenant weight.
     pub fn open(self: &Arc<Self>, tenant: &str, weight_share: f64) -> MemoryReservation {
         let guaranteed_bytes = (self.half_bytes() as f64 * weight_share) as usize;
         MemoryReservation { pool: Arc::clone(self), tenant: tenant.into(), guaranteed_bytes, size_bytes: 0 }
@@ -62,7 +63,7 @@ impl RequestPool {
 }
 
 impl MemoryReservation {
-    /// Changes the size of the reservation. Shrinking never fails.
+    /// Resizes the reservation. Shrinking never fails.
     ///
     /// # Errors
     /// [`ErrorKind::MemoryFull`]: other requests hold the memory. [`ErrorKind::TooLarge`]: the size can never fit.
@@ -82,8 +83,9 @@ impl MemoryReservation {
         Err(ApiError { message, kind: ErrorKind::MemoryFull })
     }
 
-    /// Changes the size for optional work, and returns whether it has. Such work exceeds the tenant's guarantee only while
-    /// an eighth of the pool is free, so that it leaves memory for requests. Hints matter most under overload.
+    /// Resizes the reservation for optional work, and returns whether that succeeded. Such work exceeds the tenant's
+    /// guarantee only while an eighth of the pool is free, so that it leaves memory for requests. Hints matter most under
+    /// overload.
     pub fn resize_if_spare(&mut self, size_bytes: usize) -> bool {
         self.resize_within(size_bytes, self.pool.capacity_bytes / 8 * 7)
     }

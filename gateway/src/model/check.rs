@@ -1,4 +1,4 @@
-//! The examination of an engine's chat template, and its comparison with the gateway's files.
+//! The chat template check: examines an engine's template, and compares it with the gateway's files.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ const COMPARED: [&str; 3] = ["user", "system user text user", "system user call 
 /// The reasoning efforts above `low` in Anthropic's Messages API.
 const HIGHER_EFFORTS: [&str; 4] = ["medium", "high", "xhigh", "max"];
 
-/// What the gateway has learned about the prompts of one model on one engine.
+/// What the gateway has learned about one model's prompts on one engine.
 #[derive(Default)]
 pub struct TemplateCheck {
     /// The files whose prompts equal those of the engine, or could not be compared with them.
@@ -26,7 +26,7 @@ pub struct TemplateCheck {
     pub rewrites: Rewrites,
     /// Whether the template refuses the effort `none`, or renders it like an effort with which the model reasons.
     pub always_reasons: bool,
-    /// Whether the engine has answered all questions, so that a repetition would have the same result.
+    /// Whether the engine responded to all requests, so that repeating the check would give the same result.
     pub is_complete: bool,
 }
 
@@ -39,8 +39,8 @@ impl PartialEq for TemplateCheck {
 }
 
 impl TemplateCheck {
-    /// Examines the chat template with which an engine serves the model `name`: finds the gateway's files that predict
-    /// the engine's tokens, and the rewrites of messages that the template needs.
+    /// Examines the chat template with which an engine serves the model `name`: finds the gateway's files that predict the
+    /// engine's tokens, and the message rewrites that the template needs.
     ///
     /// `candidates` are the local template and tokenizer files that may belong to the model. The last one is the most
     /// probable.
@@ -76,15 +76,15 @@ impl TemplateCheck {
             Self::probe_files(files.as_deref())
         };
 
-        // The test of the reasoning effort relies on `/tokenize`. SGLang derives further template variables from the
-        // effort of a real request, but not in `/tokenize`, so the result would not apply to its requests.
+        // The reasoning effort test relies on `/tokenize`. SGLang derives additional template variables from a real request's
+        // effort, but not in `/tokenize`, so the result would not apply to its requests.
         let always_reasons = if engine.traits().is_sglang { false } else { probe.always_reasons() };
         Self { files, engine_tokens, rewrites, always_reasons, is_complete: !probe.has_timed_out }
     }
 
-    /// Returns the rewrites of messages for an engine that cannot return the text of its prompts. The gateway renders the
-    /// test conversations itself, with the template in `files` if there is one. It adds the rewrites that any engine may
-    /// need, whatever its template is.
+    /// Returns the message rewrites for an engine that cannot return its prompt text. The gateway renders the test
+    /// conversations itself, with the template in `files` if there is one. It adds the rewrites that any engine may need,
+    /// whatever its template is.
     fn probe_files(files: Option<&Model>) -> Rewrites {
         let mut rewrites = match files {
             Some(files) => {
@@ -112,9 +112,9 @@ struct EngineProbe<'a> {
 }
 
 impl EngineProbe<'_> {
-    /// Returns the tokens of a conversation with the given `fields` of a request; `None` if the request fails.
+    /// Tokenizes a conversation with the given request `fields`; `None` if the request fails.
     fn tokenize(&mut self, input: &ChatInput, fields: &Map<String, Value>) -> Option<Arc<[u32]>> {
-        // The model is unavailable until its first check ends, so one timeout skips the remaining requests.
+        // The model is unavailable until its first check finishes, so one timeout skips the remaining requests.
         if self.has_timed_out {
             return None;
         }

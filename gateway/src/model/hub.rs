@@ -1,12 +1,12 @@
-//! The location of a model's files on this machine.
+//! Where a model's files are on this machine.
 
 use std::path::PathBuf;
 
 use hearth_text::path;
 
-/// The variables that locate the cache of Hugging Face in their order of precedence, each with the cache's path below it.
+/// The variables that locate the Hugging Face cache, in precedence order, each with the cache's path below it.
 ///
-/// *Source*: `constants.py` of `huggingface_hub`. The crate `hf-hub` reads only `HF_HOME` before its version 1, which also
+/// *Source*: `constants.py` in `huggingface_hub`. The crate `hf-hub` reads only `HF_HOME` before its version 1, which also
 /// requires a client for downloads.
 const CACHE_VARIABLES: [(&str, &str); 4] = [
     ("HF_HUB_CACHE", ""),
@@ -16,8 +16,7 @@ const CACHE_VARIABLES: [(&str, &str); 4] = [
 ];
 const DEFAULT_CACHE: &str = "~/.cache/huggingface/hub";
 
-/// Finds the files of a model by the name or path that an engine reports: a directory, or a model in the cache of Hugging
-/// Face.
+/// Finds a model's files by the name or path that an engine reports: a directory, or a model in the Hugging Face cache.
 pub fn find_folder(root: &str) -> Option<PathBuf> {
     let folder = PathBuf::from(root);
     if folder.is_dir() {
@@ -34,7 +33,7 @@ fn find_in_cache(cache: PathBuf, name: &str) -> Option<PathBuf> {
     snapshot.is_dir().then_some(snapshot)
 }
 
-/// Returns the cache of Hugging Face. `variable` returns the value of an environment variable.
+/// Returns the Hugging Face cache directory. `variable` returns an environment variable's value.
 fn cache_folder(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     for (name, below) in CACHE_VARIABLES {
         if let Some(value) = variable(name).filter(|value| !value.as_os_str().is_empty()) {

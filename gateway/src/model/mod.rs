@@ -1,7 +1,7 @@
-//! What the gateway knows about the prompts of a model: its chat template, its tokenizer, and the rewrites that it needs.
+//! What the gateway knows about a model's prompts: its chat template, its tokenizer, and the rewrites that it needs.
 //!
 //! The engine renders every prompt itself. The gateway only predicts the tokens, for placement and for hints: a wrong
-//! prediction costs a cache hit, and never changes an answer (INV-SAME). The crates for templates and tokenizers are used
+//! prediction costs a cache hit, and never changes a response (INV-SAME). The crates for templates and tokenizers are used
 //! here and nowhere else, because they change often.
 
 mod check;
@@ -27,13 +27,13 @@ pub use tokenizer::{SplitPrompt, TOKENIZER_FACTOR};
 /// Limit of the text that the gateway tokenizes. A million tokens have about 5 MB.
 pub(crate) const PROMPT_BYTES_MAX: usize = 8 << 20;
 
-/// The files of a model, without its weights.
+/// A model's files, without its weights.
 pub struct Model {
     template: Template,
     tokenizer: CachedTokenizer,
 }
 
-/// The prompt of a chat completion.
+/// A chat completion's prompt.
 pub struct ChatInput {
     /// The field `messages`.
     pub messages: Vec<Value>,
@@ -42,8 +42,8 @@ pub struct ChatInput {
 }
 
 impl ChatInput {
-    /// Returns `"tools":[...],"messages":[...]` without enclosing braces, so that the text can be inserted into the JSON
-    /// of a request. An empty list is omitted. The tools come first, as in a prompt.
+    /// Returns `"tools":[...],"messages":[...]` without enclosing braces, so that the text can be inserted into a request's
+    /// JSON. An empty list is omitted. The tools come first, as in a prompt.
     pub fn to_json(&self) -> Vec<u8> {
         let mut json = Vec::new();
         for (name, list) in [("\"tools\":", &self.tools), ("\"messages\":", &self.messages)] {
@@ -61,7 +61,7 @@ impl ChatInput {
 }
 
 impl Model {
-    /// Reads the files of a model.
+    /// Reads a model's files.
     ///
     /// # Errors
     /// A file is missing or invalid. The message names it.
@@ -69,21 +69,21 @@ impl Model {
         Ok(Self { template: Template::load(folder)?, tokenizer: CachedTokenizer::load(folder)? })
     }
 
-    /// Returns the text of a prompt, as vLLM would render it. `fields` are the other fields of the request.
+    /// Returns the prompt text, as vLLM would render it. `fields` are the request's other fields.
     ///
     /// # Errors
-    /// The template refuses the conversation, or the request has a template of its own.
+    /// The template refuses the conversation, or the request has its own template.
     pub fn render(&self, input: ChatInput, fields: &Map<String, Value>) -> anyhow::Result<String> {
         self.template.render(input, fields)
     }
 
-    /// Cuts the text of a prompt into segments, and takes the tokens of known ones from the `cache`. Only texts with the
-    /// same `salt`, which is the cache salt of the request, share segments. Returns `None` for a text above 8 MiB.
+    /// Splits prompt text into segments, and takes the tokens for known segments from the `cache`. Only texts with the same
+    /// `salt`, which is the request's cache salt, share segments. Returns `None` for a text above 8 MiB.
     pub fn split(&self, text: &str, salt: &str, cache: &SegmentCache) -> Option<SplitPrompt> {
         (text.len() <= PROMPT_BYTES_MAX).then(|| self.tokenizer.look_up(text, salt, cache))
     }
 
-    /// Returns the tokens of a prompt, and adds its new segments to the `cache`.
+    /// Tokenizes a prompt, and adds its new segments to the `cache`.
     ///
     /// # Errors
     /// The tokenizer fails.

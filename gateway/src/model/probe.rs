@@ -32,12 +32,12 @@ pub(super) fn referred_tool(script: &str) -> Option<Value> {
     Some(tool)
 }
 
-/// Builds the messages of a test conversation, with one item for each word of `script`. Each item contains a unique
-/// [`marker`], by which it can be found in the rendered prompt.
+/// Builds a test conversation's messages, with one item per word in `script`. Each item contains a unique [`marker`], by
+/// which it can be found in the rendered prompt.
 ///
-/// The words `system`, `developer` and `user` are messages with that role. `text` is a text of the assistant, and `part`
-/// is a second text in the preceding message. `call` is a tool call, `result` is a tool's result, and `reference` is a
-/// result that names a deferred tool. The n-th result and the n-th reference belong to the n-th call.
+/// The words `system`, `developer` and `user` are messages with that role. `text` is assistant text, and `part` is a second
+/// text in the preceding message. `call` is a tool call, `result` is a tool's result, and `reference` is a result that names
+/// a deferred tool. The n-th result and the n-th reference belong to the n-th call.
 pub(super) fn messages(script: &str) -> Vec<Value> {
     let kinds: Vec<&str> = script.split(' ').collect();
     let mut messages = Vec::new();
@@ -83,7 +83,7 @@ pub(super) fn is_shown(script: &str, prompt: &str) -> bool {
     let mut last_input_position = 0;
     let mut previous_position = 0;
     for (index, kind) in script.split(' ').enumerate() {
-        // The list of tools may contain the marker of a reference too, so only the text after the result counts.
+        // The tool list may contain a reference's marker too, so only the text after the result counts.
         let start = if kind == "reference" { previous_position } else { 0 };
         let Some(offset) = prompt[start..].find(&marker(kind, index)) else { return false };
         let position = start + offset;

@@ -1,7 +1,7 @@
-//! Rewrites of messages that a chat template would refuse, leave out or move.
+//! Rewrites for messages that a chat template would refuse, leave out or move.
 //!
 //! The rewrites that a template needs are found by letting the engine render short conversations. Each rewrite changes a
-//! message where it stands, so that the prompt of a conversation remains a prefix of the next one.
+//! message in place, so that a conversation's prompt remains a prefix of the next one.
 
 use std::collections::{BTreeSet, HashMap};
 use std::mem::take;
@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use super::{ChatInput, probe};
 
-/// Length of the ids of calls that Mistral's templates require.
+/// Tool call id length that Mistral's templates require.
 const SHORT_ID_BYTES: usize = 9;
 
-/// A change of messages or tools. Several changes apply in the order of this declaration.
+/// A change to messages or tools. Multiple changes apply in declaration order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rewrite {
-    /// References to tools become their names at the end of the result, and no tool is deferred.
+    /// Tool references become tool names appended to the result, and no tool is deferred.
     ReferencesAsText,
     /// The texts in a message of the assistant are joined.
     JoinTexts,
@@ -77,8 +77,8 @@ impl Rewrites {
         Self([Rewrite::OneSystem].into())
     }
 
-    /// Returns the rewrites that are applied as a precaution if an engine cannot return the text of its prompts. The
-    /// engine's own code handles these kinds of messages, so the template alone does not show whether they are accepted.
+    /// Returns the rewrites that are applied as a precaution if an engine cannot return its prompt text. The engine's own
+    /// code handles these kinds of messages, so the template alone does not show whether they are accepted.
     pub(super) fn for_unknown_engine() -> Self {
         Self(
             [Rewrite::ReferencesAsText, Rewrite::JoinTexts, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem]
@@ -139,7 +139,7 @@ impl Rewrites {
         render(input).filter(|prompt| probe::is_shown(script, prompt))
     }
 
-    /// Adds the rewrites that the template of another engine needs.
+    /// Adds the rewrites that another engine's template needs.
     pub fn extend(&mut self, other: &Self) {
         self.0.extend(&other.0);
     }
@@ -200,7 +200,7 @@ impl Rewrite {
     }
 }
 
-/// Whether a message has instructions, of the system or of the developer.
+/// Whether a message has system or developer instructions.
 fn is_system(message: &Value) -> bool {
     message["role"] == "system" || message["role"] == "developer"
 }
@@ -226,8 +226,7 @@ fn replace_system_messages(messages: &mut Vec<Value>, leading_count: usize) {
     if leading_count > 1 {
         change_role(&mut messages[..leading_count], is_system, "system");
     }
-    // As a user message, a reminder after a result would begin a new turn, and templates drop the reasoning of earlier
-    // turns.
+    // As a user message, a reminder after a result would start a new turn, and templates drop reasoning from earlier turns.
     join_messages(messages, "tool", is_system);
     change_role(&mut messages[leading_count..], is_system, "user");
     join_messages(messages, "system", is_system);
@@ -246,13 +245,13 @@ fn join_messages(messages: &mut Vec<Value>, previous_role: &str, is_joined: impl
     });
 }
 
-/// Returns the names of the tools to which a message refers, one name in each line; `None` unless all parts of the
-/// message have the type `tool_reference`.
+/// Returns the tool names that a message refers to, one per line; `None` unless all the message's parts have the type
+/// `tool_reference`.
 pub(super) fn referred_names(message: &Value) -> Option<String> {
     join_parts(message, "tool_reference", "name")
 }
 
-/// Returns the `field` of each part of a message, one in each line; `None` unless all parts have the type `kind`.
+/// Returns the `field` from each message part, one per line; `None` unless all parts have the type `kind`.
 fn join_parts(message: &Value, kind: &str, field: &str) -> Option<String> {
     let mut lines = Vec::new();
     for part in message["content"].as_array()? {
@@ -267,8 +266,8 @@ fn join_parts(message: &Value, kind: &str, field: &str) -> Option<String> {
     Some(lines.join("\n"))
 }
 
-/// Replaces each message that only refers to tools by the names of these tools. If the preceding message is a result of
-/// the same tool call, the names are appended to that result.
+/// Replaces each message that only refers to tools with those tools' names. If the preceding message is a result of the same
+/// tool call, the names are appended to that result.
 fn join_references(messages: &mut Vec<Value>) {
     for mut message in take(messages) {
         let Some(names) = referred_names(&message) else {
@@ -304,7 +303,7 @@ fn join_answers(messages: Vec<Value>) -> Vec<Value> {
     joined
 }
 
-/// Appends the text, the reasoning and the calls of a message of the assistant to those of the `previous` one.
+/// Appends an assistant message's text, reasoning and tool calls to the `previous` message.
 fn append_answer(previous: &mut Value, mut message: Value) {
     for name in ["content", "reasoning", "reasoning_content", "tool_calls"] {
         let added = message[name].take();
@@ -319,8 +318,8 @@ fn append_answer(previous: &mut Value, mut message: Value) {
     }
 }
 
-/// Appends `added` to the `content` of a message. Two strings are joined with an empty line between them. If either value
-/// is a list of parts, the result is a list of parts.
+/// Appends `added` to a message's `content`. Two strings are joined with an empty line between them. If either value is a
+/// list of parts, so is the result.
 fn append(content: &mut Value, added: Value) {
     match (content, added) {
         (Value::String(text), Value::String(added)) => {
@@ -345,9 +344,8 @@ fn into_parts(content: Value) -> Vec<Value> {
     }
 }
 
-/// Gives each tool call an id of nine digits, as Mistral's templates require, and updates the ids in the results. The new
-/// id is the number of the call in the conversation, so it is the same in later requests. Ids of nine letters or digits
-/// stay unchanged.
+/// Gives each tool call a nine-digit id, as Mistral's templates require, and updates the ids in the results. The new id is
+/// the call's number in the conversation, so it is the same in later requests. Ids of nine letters or digits stay unchanged.
 fn shorten_ids(messages: &mut [Value]) {
     let mut short_ids = HashMap::new();
     let mut call_index = 0;
@@ -370,9 +368,9 @@ fn shorten_ids(messages: &mut [Value]) {
     }
 }
 
-/// Rewrites a conversation for a template that accepts only one tool call in a message. Each call gets a message of its
-/// own, followed by the next result, so the results must be in the order of their calls. The message of the first call
-/// keeps the reasoning and the text.
+/// Rewrites a conversation for a template that accepts only one tool call in a message. Each call gets its own message,
+/// followed by the next result, so the results must be in call order. The first call's message keeps the reasoning and the
+/// text.
 fn split_calls(messages: Vec<Value>) -> Vec<Value> {
     let mut remaining = messages.into_iter().peekable();
     let mut split = Vec::new();

@@ -1,4 +1,4 @@
-//! The chat template of a model, which turns a conversation into the text of a prompt.
+//! A model's chat template, which renders a conversation as prompt text.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -22,13 +22,13 @@ const TEXT_END: char = '\u{1}';
 /// A chat template.
 pub(super) struct Template {
     formatter: PromptFormatter,
-    /// The text of the template; empty for the native formatters of the renderer.
+    /// The template source; empty for the renderer's native formatters.
     source: String,
 }
 
 impl Template {
-    /// Reads the chat template of the model in a folder. A formatter that is built into the renderer library takes
-    /// precedence, followed by `chat_template.jinja` and then the template in `tokenizer_config.json`.
+    /// Reads the chat template from a model directory. A formatter that is built into the renderer library takes precedence,
+    /// followed by `chat_template.jinja` and then the template in `tokenizer_config.json`.
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
         if let Some(formatter) = native_formatter(folder) {
             return Ok(Self { formatter, source: String::new() });
@@ -50,8 +50,8 @@ impl Template {
         Ok(Self { formatter, source })
     }
 
-    /// Returns the text of the prompt for a conversation, as vLLM would render it. `fields` are the other fields of the
-    /// request. Fails if the template refuses the conversation, or if the request brings its own template.
+    /// Returns the prompt text for a conversation, as vLLM would render it. `fields` are the request's other fields. Fails if
+    /// the template refuses the conversation, or if the request brings its own template.
     pub(super) fn render(&self, mut input: ChatInput, fields: &Map<String, Value>) -> anyhow::Result<String> {
         ensure!(
             fields.get("chat_template").is_none_or(Value::is_null),
@@ -135,7 +135,7 @@ impl Template {
     }
 }
 
-/// Returns the formatter that the renderer has built in for the model in a folder, if it has one.
+/// Returns the renderer's built-in formatter for the model in a directory, if there is one.
 fn native_formatter(folder: &Path) -> Option<PromptFormatter> {
     let config = read_json(&folder.join("config.json")).unwrap_or_default();
     let model_type = config["model_type"].as_str().map(str::to_lowercase);
@@ -148,10 +148,10 @@ fn read_json(path: &Path) -> anyhow::Result<Value> {
     serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON", path.display()))
 }
 
-/// Converts the field `chat_template` of a model to the form that the renderer reads. The field is one template, or a list
-/// of templates with names.
+/// Converts a model's `chat_template` field to the form that the renderer reads. The field is one template, or a list of
+/// named templates.
 ///
-/// Returns the joined texts of the templates; `None` if a text is missing.
+/// Returns the joined template texts; `None` if a text is missing.
 fn adapt_templates(chat_template: &mut Value) -> Option<String> {
     let Value::Array(entries) = chat_template else {
         let text = replace_list_methods(chat_template.as_str()?);
@@ -196,8 +196,8 @@ fn normalize_function(function: &mut Map<String, Value>) {
     }
 }
 
-/// Returns the source of a Jinja template with the calls `append` and `pop(0)` replaced by assignments, because lists are
-/// immutable in MiniJinja. Only lists that are attributes of a Jinja `namespace` are handled.
+/// Returns Jinja template source with `append` and `pop(0)` calls replaced by assignments, because lists are immutable in
+/// MiniJinja. Only lists that are attributes of a Jinja `namespace` are handled.
 fn replace_list_methods(source: &str) -> String {
     let mut replaced = String::new();
     for piece in source.split_inclusive("%}") {
@@ -209,7 +209,7 @@ fn replace_list_methods(source: &str) -> String {
     replaced
 }
 
-/// Rewrites the statement at the end of a `piece` of the template `source`; `None` unless it has one of these forms:
+/// Rewrites the statement that ends a `piece` of the template `source`; `None` unless it has one of these forms:
 ///
 /// ```text
 /// {% set x = ns.list.append(item) %}   becomes   {% set x = none %}{% set ns.list = ns.list + [item] %}
@@ -231,7 +231,7 @@ fn replace_list_method(piece: &str, source: &str) -> Option<String> {
         }
     };
 
-    // An assignment to a variable outside of a namespace would only last until the end of its loop.
+    // An assignment to a variable outside a namespace would last only until its loop ends.
     let (owner, _) = list.split_once('.')?;
     if !source.contains(&format!("{owner} = namespace(")) {
         return None;

@@ -1,4 +1,4 @@
-//! The tokenizer of a model, with a cache for the parts of prompts that earlier requests had.
+//! A model's tokenizer, with a cache for prompt segments from earlier requests.
 //!
 //! Tokenizers split a text at their markers, such as `<|im_start|>`, before they do anything else. A prompt is therefore cut
 //! into segments before markers, and only new segments are tokenized. A cut after a marker would change the tokens: some
@@ -16,16 +16,16 @@ use uuid::Uuid;
 
 use crate::memory::{Provenance, SegmentCache};
 
-/// Bytes of memory that a tokenizer needs for each byte of a segment.
+/// Memory that a tokenizer needs per segment byte, in bytes.
 pub const TOKENIZER_FACTOR: usize = 128;
 /// A segment includes further markers until it has this length, so that a prompt needs few entries.
 const SEGMENT_BYTES_MIN: usize = 256;
-/// The file of a tokenizer in the format of Hugging Face.
+/// The tokenizer file in Hugging Face format.
 const HUGGING_FACE_FILE: &str = "tokenizer.json";
 /// Files with a tokenizer, in the order in which they are tried.
 const FILES: [&str; 3] = [HUGGING_FACE_FILE, "tiktoken.model", "tokenizer.model"];
 
-/// The text of a prompt, of which only the new segments remain to be tokenized.
+/// Prompt text in which only the new segments remain to be tokenized.
 pub struct SplitPrompt {
     segments: Vec<Segment>,
 }
@@ -46,9 +46,9 @@ pub(super) struct CachedTokenizer {
     id: Uuid,
 }
 
-/// A text with a token of its own.
+/// A string with a dedicated token.
 ///
-/// *Source*: `AddedToken` of Hugging Face's tokenizers.
+/// *Source*: `AddedToken` in Hugging Face's tokenizers.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Marker {
@@ -72,7 +72,7 @@ impl SplitPrompt {
 }
 
 impl CachedTokenizer {
-    /// Reads the tokenizer of the model in a folder.
+    /// Reads the tokenizer from a model directory.
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
         let file = FILES.iter().map(|name| folder.join(name)).find(|path| path.exists());
         let file = file.with_context(|| format!("{} has no tokenizer.json", folder.display()))?;
@@ -89,10 +89,10 @@ impl CachedTokenizer {
         Ok(Self { tokenizer, finder, markers, id: Uuid::new_v4() })
     }
 
-    /// Cuts a text into segments, and takes the tokens of the known ones from the `cache`.
+    /// Cuts a text into segments, and takes the tokens for known segments from the `cache`.
     ///
-    /// Texts with different values of `salt` share no cached segments, because the duration of a request would otherwise
-    /// reveal the prompts of other tenants (INV-TENANT).
+    /// Texts with different `salt` values share no cached segments, because request timing would otherwise reveal other
+    /// tenants' prompts (INV-TENANT).
     pub(super) fn look_up(&self, text: &str, salt: &str, cache: &SegmentCache) -> SplitPrompt {
         let scope = blake3::Hasher::new().update(self.id.as_bytes()).update(salt.as_bytes()).finalize();
         let mut segments = Vec::new();
@@ -168,7 +168,7 @@ impl Marker {
     }
 }
 
-/// Reads one of the [`FILES`] of the model in `folder`.
+/// Reads one of the model's [`FILES`] in `folder`.
 fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::Tokenizer>> {
     if !file.ends_with(HUGGING_FACE_FILE) {
         return create_tokenizer_from_file(file.to_str().context("the path is not valid text")?);
@@ -179,9 +179,8 @@ fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::
     Ok(Arc::new(HuggingFaceTokenizer::from_tokenizer_with_model_dir(tokenizer, folder)))
 }
 
-/// Reads the special tokens of the tokenizer in a folder, as candidates for the places at which a text is cut. Tokens
-/// that the tokenizer matches only after normalising the text are left out. The list is empty if the files cannot be
-/// read.
+/// Reads the tokenizer's special tokens from a directory, as candidate split points. Tokens that the tokenizer matches only
+/// after normalising the text are left out. The list is empty if the files cannot be read.
 fn read_markers(folder: &Path) -> Vec<Marker> {
     let added_tokens = read_added_tokens(folder).unwrap_or_default();
     let markers = added_tokens.into_iter().filter_map(|token| serde_json::from_value::<Marker>(token).ok());

@@ -1,6 +1,6 @@
-//! The engines among which a request is placed.
+//! The candidate engines for placing a request.
 //!
-//! Several preferences narrow the list in turn, so an earlier preference outweighs all later ones. A preference that no
+//! Several preferences narrow the list in order, so an earlier preference outweighs all later ones. A preference that no
 //! remaining engine satisfies is skipped.
 
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::engines::{Engine, EngineRank, is_called};
 use crate::protocols::hints::EngineChoice;
 
 impl Placement {
-    /// Whether every engine is going to refuse a prompt for its length.
+    /// Whether every engine will refuse a prompt as too long.
     pub fn is_too_long(&self, request: &PlacementRequest<'_>) -> bool {
         request.is_exact && self.seems_too_long(request)
     }
 
-    /// Whether the predicted tokens of a prompt exceed the context window of every engine.
+    /// Whether a prompt's predicted tokens exceed every engine's context window.
     pub(super) fn seems_too_long(&self, request: &PlacementRequest<'_>) -> bool {
         !self.engines.read().iter().any(|engine| self.fits(request, engine))
     }
@@ -67,8 +67,8 @@ pub(super) fn are_available(candidates: &[&Arc<Engine>]) -> bool {
     candidates.iter().all(|engine| engine.is_available())
 }
 
-/// Keeps only the `engines` that have one of the `free_ranks`, and that of the `previous` turn. The request would otherwise
-/// wait in an engine, and the queue would start others for the idle rank.
+/// Keeps only the `engines` that have one of the `free_ranks`, and the engine that served the `previous` turn. The request
+/// would otherwise wait in an engine, and the queue would start others for the idle rank.
 pub(super) fn prefer_capacity(
     engines: &mut Vec<&Arc<Engine>>,
     free_ranks: &[RankId],

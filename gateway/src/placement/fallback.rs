@@ -25,18 +25,18 @@ impl Placement {
         }
     }
 
-    /// Returns the rank among the `candidates` that probably has the blocks of a request, without asking the router.
+    /// Returns the rank among the `candidates` that probably has a request's blocks, without asking the router.
     ///
-    /// The first choice is the rank of the prompt for which the request has waited, then that of the prompt that it continues,
-    /// and then the last rank of a new subagent's parent. If none of these is a candidate, a hash of the session's name
-    /// decides.
+    /// The first choice is the rank that computed the prompt for which the request waited, then the rank that served the
+    /// prompt that it continues, and then the last rank of a new subagent's parent. If none of these is a candidate, a hash
+    /// of the session name decides.
     fn rank_of_session(
         &self,
         request: &PlacementRequest<'_>,
         prefill: &Prefill,
         candidates: &[&Arc<Engine>],
     ) -> EngineRank {
-        // A new subagent begins on the engine of its parent, because their prompts may share blocks.
+        // A new subagent starts on its parent's engine, because their prompts may share blocks.
         let parent = self.parent_of_new_session(request);
         let parent_rank = parent.and_then(|parent| self.last_turns.of_session(parent)).map(|turn| turn.rank);
 
@@ -56,8 +56,8 @@ impl Placement {
     }
 }
 
-/// Returns the least busy rank of the `candidates` if a request should move there from `session_rank`; otherwise `None`.
-/// Only a large difference in load (see [`IMBALANCE_REQUESTS`]) is worth the loss of the session's cached blocks.
+/// Returns the least busy rank among the `candidates` if a request should move there from `session_rank`; otherwise `None`.
+/// Only a large difference in utilization (see [`IMBALANCE_REQUESTS`]) is worth losing the session's cached blocks.
 fn find_less_busy(session_rank: &EngineRank, candidates: &[&Arc<Engine>]) -> Option<EngineRank> {
     let ranks = candidates.iter().flat_map(|engine| EngineRank::all(engine));
     let least_busy = ranks.min_by_key(EngineRank::request_count)?;

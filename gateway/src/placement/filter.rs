@@ -8,10 +8,11 @@ use tokio::time::Instant;
 use crate::engines::{Engine, is_called};
 use crate::protocols::hints::EngineChoice;
 
-/// Time after a pause for which a request prefers other engines. Without an end, it would wait beside an engine that is idle again.
+/// Time after a pause for which a request prefers other engines. Without this limit, the request would wait beside an engine
+/// that is idle again.
 const AVOIDANCE_TIME: Duration = Duration::from_secs(10);
 
-/// What the tenant, the client and earlier attempts allow.
+/// The engines that the tenant, the client and earlier attempts allow.
 #[derive(Default)]
 pub struct EngineFilter {
     /// Names of the tenant's engines; all engines if the list is empty.
@@ -25,13 +26,13 @@ pub struct EngineFilter {
 }
 
 impl EngineFilter {
-    /// Returns the filter for a new request. `allowed` are the names of the tenant's engines, and an empty list allows
-    /// all engines. `choice` has the names that the client requires.
+    /// Returns the filter for a new request. `allowed` are the tenant's engine names, and an empty list allows all engines.
+    /// `choice` has the names that the client requires.
     pub fn new(allowed: &[String], choice: &EngineChoice) -> Self {
         Self { allowed: allowed.to_vec(), required: choice.required.clone(), ..Self::default() }
     }
 
-    /// Prevents all further attempts of the request on an engine.
+    /// Excludes an engine from all further attempts for this request.
     pub fn exclude(&mut self, engine: &Arc<Engine>) {
         self.excluded.push(Arc::clone(engine));
     }
@@ -56,8 +57,8 @@ impl EngineFilter {
             && !self.excluded.iter().any(|other| Arc::ptr_eq(other, engine))
     }
 
-    /// Whether an engine was recently [paused](Self::pause) for this request after a failed attempt, also if that pause has
-    /// ended.
+    /// Whether an engine was recently [paused](Self::pause) for this request after a failed attempt, even if that pause has
+    /// expired.
     pub(super) fn has_tried(&self, engine: &Arc<Engine>) -> bool {
         self.paused
             .iter()

@@ -1,4 +1,4 @@
-//! The calls with which hints reach the store through the router, and the choice of a rank for work in advance.
+//! Hint delivery to the store through the router, and rank selection for speculative work.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,8 +37,8 @@ impl Placement {
         });
     }
 
-    /// Lets the router bring the stored blocks of a prompt into the memory of the host that will get the `request`. The
-    /// session then prefers that rank. Returns the router's answer; `None` if no prefetch has begun.
+    /// Asks the router to bring a prompt's stored blocks into memory on the host that will receive the `request`. The session
+    /// then prefers that rank. Returns the router's response; `None` if no prefetch started.
     pub async fn prefetch(
         &self,
         request: &PlacementRequest<'_>,
@@ -71,11 +71,11 @@ impl Placement {
         Some(response)
     }
 
-    /// Returns the permissions to compute the start of a session's next prompt, on its last rank if possible. The session
-    /// then stays there. Returns `None` while that rank or the tenant has no capacity to spare.
+    /// Returns the permits to compute the start of a session's next prompt, on its last rank if possible. The session then
+    /// stays there. Returns `None` while that rank or the tenant has no capacity to spare.
     ///
-    /// Such work gets a rank only while no request waits, and while the rank computes no prompt and runs less than half of
-    /// its requests.
+    /// Such work gets a rank only while no request waits, and while the rank computes no prompt and runs less than half its
+    /// requests.
     pub fn take_idle_rank(
         &self,
         tenant: &Tenant,
@@ -96,7 +96,7 @@ impl Placement {
             return None;
         }
         let permit = rank.try_speculate()?;
-        // The turn starts only within the tenant's limits. It is charged no tokens, so that it holds no request back.
+        // The queue slot starts only within the tenant's limits. It is charged no tokens, so that it delays no request.
         let turn = self.enter(tenant, request, filter).ok().filter(QueueSlot::is_started)?;
         turn.place(rank.id(), 0);
         self.expect_next_turn_on(request, rank);

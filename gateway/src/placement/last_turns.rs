@@ -12,7 +12,7 @@ use moka::sync::Cache;
 use super::PlacementRequest;
 use crate::engines::EngineRank;
 
-/// Limit of the keys. A request adds at most two, of about 300 bytes each.
+/// Maximum number of keys. A request adds at most two, about 300 bytes each.
 const KEYS_MAX: u64 = 1 << 18;
 /// A prompt without messages is compared in parts of this many tokens.
 const PART_TOKENS: usize = 256;
@@ -20,14 +20,14 @@ const PART_TOKENS: usize = 256;
 /// A request that a rank has served. Placements repeat it, so that a new router keeps the conversation on its rank.
 #[derive(Clone)]
 pub(super) struct LastTurn {
-    /// The rank that has answered the request, or that is expected to get the next one.
+    /// The rank that served the request, or that is expected to get the next one.
     pub(super) rank: EngineRank,
     /// The router's description of a prompt that this rank has computed, if there is one.
     pub(super) prompt: Option<router::SessionTurn>,
     pub(super) prompt_tokens: usize,
 }
 
-/// The keys under which the turn of a request is recorded.
+/// The keys under which a request's turn is recorded.
 pub(super) struct TurnKeys(Vec<u64>);
 
 /// The recent turns of one model.
@@ -44,12 +44,12 @@ impl Default for LastTurns {
 }
 
 impl LastTurns {
-    /// Returns the latest turn with this name of a session, whatever its prompt.
+    /// Returns the latest turn with this session name, whatever its prompt.
     pub(super) fn of_session(&self, session: &str) -> Option<LastTurn> {
         self.turns.get(&self.hasher.hash_one(session))
     }
 
-    /// Returns the turn of the same session with the longest prompt that a request continues.
+    /// Returns the turn in the same session with the longest prompt that a request continues.
     pub(super) fn continued_by(&self, request: &PlacementRequest<'_>) -> Option<LastTurn> {
         self.prefix_keys(request).iter().rev().find_map(|key| self.turns.get(key))
     }
@@ -93,7 +93,7 @@ impl LastTurns {
 }
 
 impl LastTurn {
-    /// Returns the turn as placements state it.
+    /// Converts the turn to the form that placement requests use.
     pub(super) fn into_previous(self) -> router::SessionTurn {
         let (instance, dp_rank) = self.rank.router_name();
         router::SessionTurn { instance, dp_rank, ..self.prompt.unwrap_or_default() }

@@ -1,8 +1,8 @@
-//! Chooses an engine for each request.
+//! Request placement: chooses an engine for each request.
 //!
-//! Hearth's router knows which engines and nodes have which blocks, and estimates the cost of the request on each engine. If the
-//! router does not answer in time, a conversation stays on its last engine. A new session then begins on the engine of its
-//! parent, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
+//! Hearth's router knows which engines and nodes have which blocks, and estimates the request's cost on each engine. If the
+//! router does not respond in time, a conversation stays on its last engine. A new session then starts on its parent's
+//! engine, or on an engine that a hash of its name selects. A request leaves that rank if it is much busier than another one.
 
 mod candidates;
 mod fallback;
@@ -42,19 +42,19 @@ const TOKEN_TIME: Duration = Duration::from_micros(100);
 
 /// Places the requests for one model.
 pub struct Placement {
-    /// The name of the model, or of the base model of an adapter.
+    /// The model name, or the base model name for an adapter.
     model: String,
     /// The name of the model's LoRA adapter; empty for the base model.
     adapter: String,
     engines: RwLock<Vec<Arc<Engine>>>,
     /// Requests that a rank should serve at a time.
     rank_requests: AtomicUsize,
-    /// Number of requests that wait outside of the queue for an engine that works.
+    /// Number of requests that wait outside the queue for a working engine.
     without_engine: AtomicUsize,
     hearth: Option<Client>,
     router_timeout: RwLock<Duration>,
-    /// Whether the router is expected to place the next request. It is true after a placement, and false after the router
-    /// has answered that it knows no engine of the model or that none accepts requests. Other failures do not change it.
+    /// Whether the router is expected to place the next request. It is true after a placement, and false after the router has
+    /// reported that it knows no engine for the model or that none accepts requests. Other failures do not change it.
     is_routed: AtomicBool,
     last_turns: LastTurns,
     prefills: Prefills,
@@ -68,29 +68,29 @@ pub struct Placement {
 pub struct PlacementRequest<'a> {
     /// The tokens of the prompt.
     pub tokens: &'a Arc<[u32]>,
-    /// Whether `tokens` only stand for the bytes of the prompt, so that the router knows none of their blocks.
+    /// Whether `tokens` are only an estimate from the prompt bytes, so that the router knows none of their blocks.
     pub is_estimate: bool,
     /// Whether the engine is expected to count exactly these tokens.
     pub is_exact: bool,
-    /// A digest of the tools, and one of each item of the conversation.
+    /// One digest for the tools, and one for each conversation item.
     pub digests: &'a [u64],
     /// The name of the request's session.
     pub session: &'a str,
     /// The name of the session that has started this session as a subagent.
     pub parent: Option<&'a str>,
-    /// Whether the conversation has no answer of a model yet.
+    /// Whether the conversation has no model response yet.
     pub is_first_turn: bool,
     /// What the client reports about the request, such as its priority.
     pub hints: &'a RequestHints,
-    /// The number of answers that the engine generates.
+    /// The number of choices that the engine generates.
     pub choices: usize,
-    /// Limit of the answer in tokens.
+    /// Output limit in tokens.
     pub output_tokens: Option<u32>,
     /// The tokens by which the system prompt alone exceeds the tenant's retention budget.
     pub tokens_over_retention_budget: usize,
 }
 
-/// The rank that was chosen for a request. Dropping the value reports the end of the request to the router.
+/// The rank that was chosen for a request. Dropping the value reports the request's completion to the router.
 pub struct PlacedRequest {
     /// The engine and its rank.
     pub rank: EngineRank,
@@ -110,14 +110,14 @@ pub struct PlacedRequest {
     reservation: Option<Reservation>,
 }
 
-/// What has decided the rank of a request.
+/// What determined a request's rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacedBy {
     /// The router's estimate of the cost.
     Router,
-    /// The session, because the router has not answered.
+    /// Session affinity, because the router did not respond.
     Session,
-    /// The load, because the router has not answered and the session's rank is too busy.
+    /// Utilization, because the router did not respond and the session's rank is too busy.
     Load,
 }
 
@@ -156,7 +156,7 @@ impl Placement {
         self.engines.read().clone()
     }
 
-    /// Whether an engine that works could take a request.
+    /// Whether a working engine could take a request.
     pub fn has_available_engine(&self, filter: &EngineFilter) -> bool {
         self.engines.read().iter().any(|engine| engine.is_available() && filter.allows(engine))
     }
@@ -166,12 +166,12 @@ impl Placement {
         self.engines.read().iter().any(|engine| engine.is_usable() && filter.allows(engine))
     }
 
-    /// The numbers of running and of waiting requests in the model's own queue, which other models may use too.
+    /// The running and waiting request counts in the model's own queue, which other models may use too.
     pub fn request_counts(&self) -> (usize, usize) {
         self.own_queue.read(|requests| requests.counts())
     }
 
-    /// The number of this model's requests that wait outside of the queue for an engine that works.
+    /// The number of this model's requests that wait outside the queue for a working engine.
     pub fn without_engine_count(&self) -> usize {
         self.without_engine.load(Ordering::Relaxed)
     }
@@ -182,18 +182,18 @@ impl Placement {
         WaitForEngine(&self.without_engine)
     }
 
-    /// Whether the gateway has addresses of Hearth's nodes, and can therefore ask their router.
+    /// Whether the gateway has Hearth node addresses, and can therefore query their router.
     pub const fn has_router(&self) -> bool {
         self.hearth.is_some()
     }
 
-    /// Returns the prompt of a request for [`register_prefill`](Self::register_prefill).
+    /// Returns a request's prompt for [`register_prefill`](Self::register_prefill).
     pub fn open_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
         self.prefills.open(request.tokens, request.hints.cache_salt.as_deref(), request.is_first_turn)
     }
 
-    /// Registers the prompt of a request as being computed, so that later requests with the same new prefix wait for it.
-    /// A later turn of a conversation neither waits nor is registered while the router places no requests for this model.
+    /// Registers a request's prompt as being computed, so that later requests with the same new prefix wait for it. A later
+    /// conversation turn neither waits nor is registered while the router places no requests for this model.
     ///
     /// # Errors
     /// Another request is computing a prefix of this prompt. The caller waits for that prefix, and then repeats the call.
@@ -209,10 +209,9 @@ impl Placement {
 
     /// Chooses the engine and the rank for a request; `None` if the `filter` allows no usable engine now.
     ///
-    /// The router chooses among the most suitable engines. If it does not answer in time, the session and the load
-    /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and
-    /// the expected time are recorded in `prefill`, for the requests that wait for this prompt, and in the request's
-    /// `turn`.
+    /// The router chooses among the most suitable engines. If it does not respond in time, session affinity and utilization
+    /// decide. A request that has waited for a shared prefix prefers the rank that computed the prefix. The choice and the
+    /// expected time are recorded in `prefill`, for the requests that wait for this prompt, and in the request's `turn`.
     pub async fn place(
         &self,
         request: &PlacementRequest<'_>,
@@ -296,8 +295,8 @@ impl Placement {
         })
     }
 
-    /// Records that no request will continue these `prompts` of a session. The next request to the session's last rank
-    /// carries a hint that demotes their blocks. Does nothing if that rank is unknown.
+    /// Records that no request will continue a session's `prompts`. The next request to the session's last rank carries a
+    /// hint that demotes their blocks. Does nothing if that rank is unknown.
     pub fn end_prompts(&self, session: &str, prompts: &[uuid::Uuid]) {
         // Without nodes, the engines have no connector that uses the report.
         if prompts.is_empty() || !self.has_router() {
@@ -309,9 +308,9 @@ impl Placement {
         }
     }
 
-    /// Records that the engine has computed the prompt of a request. The router is notified in the background, the
-    /// conversation remembers its rank, and the requests that wait for this prompt continue. `stage` states whether the
-    /// first token was received, or is only expected by now.
+    /// Records that the engine has computed a request's prompt. The router is notified in the background, the conversation
+    /// remembers its rank, and the requests that wait for this prompt continue. `stage` states whether the first token was
+    /// received, or is only expected by now.
     pub fn report_first_token(&self, placed: &PlacedRequest, prefill: Prefill, stage: Stage) {
         if let Some(reservation) = &placed.reservation {
             reservation.report(stage);
@@ -320,7 +319,7 @@ impl Placement {
         prefill.complete();
     }
 
-    /// Records the rank that has the blocks of a conversation.
+    /// Records the rank that has a conversation's blocks.
     pub fn record_turn(&self, placed: &PlacedRequest) {
         self.last_turns.record(&placed.turn_keys, &placed.turn);
     }

@@ -1,7 +1,7 @@
 //! The prompts that engines are computing, so that requests with the same new prefix compute it once.
 //!
-//! The router reports which part of a prompt is new. Without its answer, a prefix counts as new unless an earlier
-//! conversation has begun with it. This estimate only applies to first turns, because later ones continue cached prompts.
+//! The router reports which part of a prompt is new. Without its response, a prefix counts as new unless an earlier
+//! conversation started with it. This estimate only applies to first turns, because later ones continue cached prompts.
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -18,7 +18,7 @@ use crate::engines::EngineRank;
 
 /// Prompts with this many new tokens in common are computed one after the other.
 const SHARED_TOKENS_MIN: usize = 1_024;
-/// Time after its registration for which other prompts wait for the plan of a prompt. The router usually answers within it.
+/// How long after a prompt's registration other prompts wait for its plan. The router usually responds within this time.
 pub(super) const PLAN_TIME: Duration = Duration::from_millis(105);
 /// Time that the router gets in addition for each token, which it has to receive and hash: 64 ms for 128,000 tokens.
 pub(super) const PLAN_TIME_PER_TOKEN: Duration = Duration::from_nanos(500);
@@ -26,8 +26,8 @@ pub(super) const PLAN_TIME_PER_TOKEN: Duration = Duration::from_nanos(500);
 const WAIT_MIN: Duration = Duration::from_millis(1);
 /// Limit of prompts that are compared with a new one.
 const PREFILLS_MAX: usize = 256;
-/// Assumed prefill speed of an engine if no router reports one. A low value is harmless, because the first token ends
-/// the wait earlier.
+/// Assumed engine prefill speed if no router reports one. A low value is harmless, because the first token ends the wait
+/// earlier.
 const ESTIMATED_TOKENS_PER_S: f64 = 2_000.0;
 /// Largest number of waiting requests that follow the first one to its engine. Without a limit, all sessions would stay
 /// on one engine after a cold start.
@@ -41,7 +41,7 @@ const PREFIX_IDLE: Duration = Duration::from_secs(3_600);
 #[derive(Clone)]
 pub(super) struct Prefills {
     running: Arc<Mutex<Vec<Arc<RunningPrefill>>>>,
-    /// Digests of the prefixes of first turns that were computed.
+    /// Digests of the first-turn prefixes that were computed.
     computed: Cache<u64, ()>,
 }
 
@@ -97,11 +97,11 @@ pub struct Prefill {
     prefills: Prefills,
     /// The rank that has computed the prefix for which this request has waited.
     pub(super) followed: Option<EngineRank>,
-    /// The length of that prefix; 0 if the wait has ended before it was computed.
+    /// The length of the shared prefix that the request waited for; 0 if the wait ended before it was computed.
     pub(super) followed_tokens: usize,
 }
 
-/// The start of a prompt, which another request is computing.
+/// A prompt prefix that another request is computing.
 pub struct SharedPrefix {
     other: Arc<RunningPrefill>,
     timeout: Duration,
@@ -136,7 +136,7 @@ impl Prefills {
 
 impl Prefill {
     /// Adds the prompt to those that are being computed, so that later prompts with the same new prefix wait for it. A
-    /// repeated call has no effect. The call waits briefly for the plans of prompts with the same prefix.
+    /// repeated call has no effect. The call waits briefly for the plans for prompts with the same prefix.
     ///
     /// # Errors
     /// Another request is computing a long prefix of this prompt. The caller [waits](Self::wait_for) for that request, so
@@ -160,10 +160,10 @@ impl Prefill {
     }
 
     /// Registers the prompt, unless it should first wait for another prompt. The error is the other prompt with the longest
-    /// wait, and that wait. If the list of prompts is full, the call succeeds without registering.
+    /// wait, and that wait. If the prompt list is full, the call succeeds without registering.
     ///
-    /// The check and the registration happen under one lock, so that of two prompts that arrive together, one waits for
-    /// the other.
+    /// The check and the registration happen under one lock, so that when two prompts arrive together, one waits for the
+    /// other.
     fn try_register(&self) -> Result<(), (Arc<RunningPrefill>, PrefixWait)> {
         if self.prefill.began.get().is_some() {
             return Ok(());
@@ -194,9 +194,9 @@ impl Prefill {
         self.followed_tokens = if is_computed { other.common_tokens(&self.prefill) } else { 0 };
     }
 
-    /// Returns the rank that computed the shared prefix for which this request waited. In later turns the prefix must
-    /// be at least half of the prompt. Otherwise the engine of the previous turn probably has more of the prompt
-    /// cached, and the result is `None`.
+    /// Returns the rank that computed the shared prefix for which this request waited. In later turns the prefix must be at
+    /// least half the prompt. Otherwise the previous turn's engine probably has more of the prompt cached, and the result is
+    /// `None`.
     pub(super) fn computed_on(&self) -> Option<&EngineRank> {
         if self.followed_tokens == 0 {
             return None;
@@ -219,8 +219,8 @@ impl Prefill {
         self.prefill.planned.cancel();
     }
 
-    /// Records that the engine has computed the prompt, and wakes the waiting requests by dropping `self`. The prefixes
-    /// of a first turn are remembered, so that later estimates count them as cached.
+    /// Records that the engine has computed the prompt, and wakes the waiting requests by dropping `self`. A first turn's
+    /// prefixes are remembered, so that later estimates count them as cached.
     pub(super) fn complete(self) {
         self.prefill.is_computed.store(true, Ordering::Relaxed);
         if self.prefill.is_first_turn {
@@ -230,9 +230,8 @@ impl Prefill {
         }
     }
 
-    /// Estimates the cached tokens and the compute time of the prompt when the router has given no plan. A later turn of
-    /// a conversation counts as fully cached. For a first turn, the longest prefix that an earlier first turn has
-    /// computed counts as cached.
+    /// Estimates the prompt's cached tokens and compute time when the router has given no plan. A later conversation turn
+    /// counts as fully cached. For a first turn, the longest prefix that an earlier first turn has computed counts as cached.
     fn estimate_plan(&self) -> PrefillPlan {
         let prompt_tokens = self.prefill.tokens.len();
         let cached_tokens = if self.prefill.is_first_turn {
@@ -283,8 +282,8 @@ impl RunningPrefill {
         Some(PrefixWait { until, timeout: remaining_time.max(WAIT_MIN) })
     }
 
-    /// Returns the time in which the engine should compute the first `common_tokens` of this prompt; `None` if they are not
-    /// worth a wait of the `newcomer`.
+    /// Returns the time in which the engine should compute the first `common_tokens` of this prompt; `None` if the `newcomer`
+    /// should not wait for them.
     fn time_for_prefix(&self, plan: &PrefillPlan, common_tokens: usize, newcomer: &Self) -> Option<Duration> {
         let common_new_tokens = common_tokens.saturating_sub(plan.cached_tokens);
         if common_new_tokens < SHARED_TOKENS_MIN {
@@ -293,8 +292,8 @@ impl RunningPrefill {
         let new_tokens = self.tokens.len() - plan.cached_tokens;
         let common_share = common_new_tokens as f64 / new_tokens as f64;
 
-        // Without the router's plan, only a first turn waits, and only for at least half of the new tokens. The estimate is
-        // too coarse to end the wait for a smaller part in time.
+        // Without the router's plan, only a first turn waits, and only for at least half the new tokens. The estimate is too
+        // coarse to end the wait for a smaller part in time.
         let is_estimate_enough = newcomer.is_first_turn && common_share >= 0.5;
         if !plan.is_routed && !is_estimate_enough {
             return None;
@@ -308,7 +307,7 @@ impl RunningPrefill {
         self.tokens.iter().zip(other.tokens.iter()).take_while(|(a, b)| a == b).count()
     }
 
-    /// Returns a digest of each prefix whose length is a multiple of [`SHARED_TOKENS_MIN`], from the shortest to the longest.
+    /// Returns a digest of each prefix whose length is a multiple of [`SHARED_TOKENS_MIN`], shortest first.
     fn prefix_digests(&self) -> impl Iterator<Item = u64> {
         // A weak hash is enough: after a collision, a new prefix is merely computed more than once.
         let salt = FxBuildHasher.hash_one(&self.cache_salt);

@@ -1,4 +1,4 @@
-//! The queue of the requests for one set of engines, for concurrent tasks. [`hearth_router::queue`] makes its decisions.
+//! The request queue for one engine set, shared by concurrent tasks. [`hearth_router::queue`] makes its decisions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub(super) struct SharedQueue {
     state: Arc<Mutex<QueueState>>,
 }
 
-/// The place of a request in the queue, and then its permission to run. Dropping it lets the next request start.
+/// A request's place in the queue, and then its permission to run. Dropping it lets the next request start.
 pub struct QueueSlot {
     queue: SharedQueue,
     ticket: Ticket,

@@ -1,4 +1,4 @@
-//! The reports to the router about a request that it has placed.
+//! Progress reports to the router about a request that it has placed.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use hearth_client::{Client, RouteError};
 use hearth_proto::limits::{BREAKER_PAUSE_MS_MIN, PEER_CALL_TIMEOUT};
 use hearth_proto::router::Stage;
 
-/// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
+/// Attempts to report a request's completion. Without the report, the request counts toward its engine's utilization for ten
+/// minutes.
 const COMPLETE_ATTEMPTS: u32 = 3;
 /// Pause between two attempts of a report. The client skips a node for a moment after a failure.
 const COMPLETE_RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -22,8 +23,8 @@ pub(super) struct Reservation {
 }
 
 impl Reservation {
-    /// Starts a background task that reports to the router that the request has reached a `stage`. The task retries while
-    /// the router does not answer. If all attempts fail, the router's reservation expires by itself.
+    /// Starts a background task that reports to the router that the request has reached a `stage`. The task retries while the
+    /// router does not respond. If all attempts fail, the router's reservation expires by itself.
     pub(super) fn report(&self, stage: Stage) {
         let hearth = self.hearth.clone();
         let request_id = self.request_id.clone();

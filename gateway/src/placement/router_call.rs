@@ -14,7 +14,7 @@ use super::reservation::Reservation;
 use super::{Placement, PlacementRequest};
 use crate::engines::{Engine, EngineRank};
 
-/// Timeout of the router's answer. It is short, because the request is then placed without the router (INV-HARMLESS).
+/// Router response timeout. It is short, because the request is then placed without the router (INV-HARMLESS).
 pub(super) const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
 /// While requests wait, the timeout is this many times as long. The engines then have work, and a request whose uncached
 /// tokens are unknown delays all others.
@@ -23,11 +23,11 @@ const _: () = assert!(
     PLACE_TIMEOUT.as_millis() * (BACKLOG_TIMEOUT_FACTOR as u128) < PLAN_TIME.as_millis(),
     "a prompt has a plan only after the router's answer or timeout"
 );
-/// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
-/// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
+/// Largest `max_tokens` that counts as the expected output length. Agents set limits a hundred times their usual output. With
+/// such a length, the expected decode time would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
 
-/// The router's answer to a placement.
+/// The router's placement response.
 pub(super) struct RouterChoice {
     pub(super) rank: EngineRank,
     pub(super) response: router::PlacePromptResponse,
@@ -41,8 +41,8 @@ impl Placement {
         *self.router_timeout.write() = timeout;
     }
 
-    /// Returns how long a request waits for the router's answer. The time grows with the prompt, because the router has
-    /// to receive and hash its tokens.
+    /// Returns how long a request waits for the router's response. The time grows with the prompt, because the router has to
+    /// receive and hash its tokens.
     pub(super) fn router_timeout(&self, request: &PlacementRequest<'_>) -> Duration {
         let token_count = if request.is_estimate { 0 } else { request.tokens.len() as u32 };
         let has_backlog = self.queue.read().read(|requests| requests.counts().1 > 0);
@@ -79,14 +79,14 @@ impl Placement {
         candidates: &[&Arc<Engine>],
     ) -> Option<RouterChoice> {
         let hearth = self.hearth.as_ref()?;
-        // Without the blocks of a prompt, the router knows only the load of the engines, and would move running sessions.
+        // Without a prompt's blocks, the router knows only engine utilization, and would move running sessions.
         if request.is_estimate && self.last_turns.continued_by(request).is_some() {
             return None;
         }
 
         let deadline = Instant::now() + self.router_timeout(request);
-        // The reservation is created before the call, because the router may reserve an engine even if its answer
-        // arrives too late.
+        // The reservation is created before the call, because the router may reserve an engine even if its response arrives
+        // too late.
         let reservation =
             Reservation { hearth: hearth.clone(), request_id: uuid::Uuid::new_v4().simple().to_string() };
         let mut router_request = router::PlacePromptRequest {
@@ -193,7 +193,7 @@ fn log_fallback(error: &RouteError) {
     }
 }
 
-/// Returns the rank of the `candidates` that has this name in the router's answers.
+/// Returns the rank among the `candidates` that has this name in router responses.
 pub(super) fn find_rank(candidates: &[&Arc<Engine>], instance: &str, dp_rank: u32) -> Option<EngineRank> {
     candidates.iter().find_map(|engine| EngineRank::by_router_name(engine, instance, dp_rank))
 }
@@ -259,7 +259,7 @@ mod tests {
         assert!(!stays_routed(&hearth, Duration::from_secs(60)).await);
     }
 
-    /// Starts a fake router that answers `NOT_FOUND`, as a node does for a model without engines. Returns its address.
+    /// Starts a fake router that returns `NOT_FOUND`, as a node does for a model without engines. Returns its address.
     async fn start_router_without_engines() -> String {
         let not_found =
             async |_: axum::body::Bytes| [("content-type", "application/grpc"), ("grpc-status", "5")];

@@ -17,13 +17,13 @@ use crate::protocols::ApiError;
 use crate::protocols::hints::Precedence;
 use crate::tenants::Tenant;
 
-/// The tokens in a step of an engine that does not report them. No default of vLLM or SGLang is higher.
+/// Tokens per step for an engine that does not report them. No vLLM or SGLang default is higher.
 const STEP_TOKENS_DEFAULT: u32 = 16_384;
 /// Interval at which a waiting request checks its place in line and its engines.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of a tenant's next requests whose blocks come into memory. More would evict each other there.
 const PREFETCHED_REQUESTS: usize = 4;
-/// Limit of the estimates in flight, so that a burst of waiting requests delays no placement.
+/// Maximum estimates in flight, so that a burst of waiting requests delays no placement.
 const ESTIMATES_MAX: usize = 4;
 /// After each refresh, the next one waits for this many times its duration. This bounds the load of the router.
 const REFRESH_PAUSE_FACTOR: u32 = 3;
@@ -55,7 +55,7 @@ impl Default for WaitingCalls {
 }
 
 impl PlacedRequest {
-    /// Returns for how long a request without output counts against the budget of its rank. A time that is too short only lets
+    /// Returns how long a request without output counts against its rank's budget. A time that is too short only lets
     /// requests wait in the engine, whereas one that is too long leaves the engine idle.
     pub fn budget_time(&self, is_streamed: bool) -> Duration {
         if is_streamed {
@@ -69,7 +69,7 @@ impl PlacedRequest {
 }
 
 impl Placement {
-    /// Replaces the engines of the model, and the ranks of its queue.
+    /// Replaces the model's engines, and its queue's ranks.
     pub fn set_engines(&self, engines: Vec<Arc<Engine>>, settings: RankSettings) {
         self.rank_requests.store(settings.requests_max, Ordering::Relaxed);
         let mut ranks = Vec::new();
@@ -88,7 +88,7 @@ impl Placement {
         self.own_queue.change(|requests| requests.set_ranks(ranks));
     }
 
-    /// Passes to the model's own queue how many requests wait in each rank of an engine.
+    /// Reports to the model's own queue how many requests wait on each engine rank.
     pub fn report_engine_queues(&self, queues: &[(EngineRank, usize)]) {
         self.own_queue.change(|requests| {
             for (rank, waiting_requests) in queues {
@@ -97,7 +97,8 @@ impl Placement {
         });
     }
 
-    /// Adds a request to the model's queue. It counts as running from the start of its turn until that is dropped.
+    /// Adds a request to the model's queue. The request counts as running from when its slot starts until the slot is
+    /// dropped.
     ///
     /// # Errors
     /// [`Overloaded`](crate::protocols::ErrorKind::Overloaded): too many requests wait.
@@ -125,7 +126,8 @@ impl Placement {
     }
 
     /// Waits until a request may run, or no engine is usable for it any more. Meanwhile, the router estimates its uncached
-    /// tokens, and keeps its stored blocks. A suspended request returns to the line, and so does one that has lost its blocks.
+    /// tokens, and keeps its stored blocks. A suspended request returns to the queue, and so does one that has lost its
+    /// blocks.
     pub async fn wait_for_turn(
         &self,
         turn: &QueueSlot,
@@ -170,7 +172,7 @@ impl Placement {
         }
     }
 
-    /// Returns when one of the engines that the `filter` allows has last shown progress.
+    /// Returns when one of the engines that the `filter` allows last showed progress.
     pub fn last_progress(&self, filter: &EngineFilter) -> Option<Instant> {
         let engines = self.engines.read();
         engines.iter().filter(|engine| filter.allows_later(engine)).map(|engine| engine.silent_since()).max()
@@ -214,7 +216,7 @@ impl Placement {
         }
     }
 
-    /// Replaces the guess of a request's uncached tokens by the result of a dry run, if the router responds.
+    /// Replaces a request's guessed uncached token count with a dry-run result, if the router responds.
     async fn estimate_uncached_tokens(
         &self,
         turn: &QueueSlot,
@@ -278,7 +280,7 @@ impl Placement {
         }
     }
 
-    /// Brings the stored blocks of a prompt into the memory of their nodes shortly before its turn.
+    /// Brings a prompt's stored blocks into memory on their nodes shortly before the request starts.
     async fn prefetch_blocks(&self, turn: &QueueSlot, request: &PlacementRequest<'_>) {
         sleep(CHECK_INTERVAL).await;
         while !turn.is_among_next(PREFETCHED_REQUESTS) {

@@ -1,6 +1,6 @@
 //! Chat completions, completions and embeddings: <https://platform.openai.com/docs/api-reference/chat>.
 //!
-//! Engines serve these protocols themselves. The gateway reads the conversation of a request, and passes the answer on.
+//! Engines serve these protocols themselves. The gateway reads a request's conversation, and forwards the response.
 
 use axum::response::sse::Event;
 use dynamo_protocols::types as api;
@@ -29,8 +29,8 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     }
 }
 
-/// Moves the prompt of a completion or an embedding unchanged into the fields that the engine receives. The prompt is the
-/// first of the fields `names` that the client has sent. Fails if the client has sent none of them.
+/// Moves a completion or embedding prompt unchanged into the fields that the engine receives. The prompt is the first of the
+/// fields `names` that the client has sent. Fails if the client has sent none.
 fn pass_on_prompt(
     names: &[&str],
     fields: &mut Fields,
@@ -63,7 +63,7 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
         return Err(ApiError::invalid("`messages` is empty"));
     }
 
-    // The gateway translates the calls of tools that take free text only in the first choice of an answer.
+    // The gateway translates free-text tool calls only in a response's first choice.
     let has_free_text = request.conversation.tools.iter().any(|tool| tool.takes_free_text);
     if has_free_text
         && let Some(answer_count) = fields.take("n")
@@ -76,9 +76,9 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
     read_tool_choice(fields.take("tool_choice"), request)
 }
 
-/// Converts the message at `index` in a chat completion to items of the conversation. A message of the assistant may
-/// yield several items: its reasoning, its text and each tool call. The first item also stores the message's other
-/// fields, which the engine receives unchanged.
+/// Converts the message at `index` in a chat completion to conversation items. An assistant message may yield several items:
+/// its reasoning, its text and each tool call. The first item also stores the message's other fields, which the engine
+/// receives unchanged.
 fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     let mut fields = Fields::new(message, "a message")?;
     let role: String = fields.required("role")?;
@@ -138,8 +138,7 @@ fn parse_content(content: Value) -> Result<Vec<Part>, ApiError> {
     Ok(parts)
 }
 
-/// Returns the reasoning, the `text` and the `calls` of a message of the assistant, in that order. `fields` are the other
-/// fields of the message.
+/// Returns an assistant message's reasoning, `text` and `calls`, in that order. `fields` are the message's other fields.
 fn read_answer(
     fields: &mut Fields,
     text: String,
@@ -168,8 +167,8 @@ fn read_answer(
     Ok(contents)
 }
 
-/// Parses an element of `tool_calls`. The call of a `custom` tool, which takes free text, becomes a function call with
-/// that text as its only argument.
+/// Parses a `tool_calls` element. A call to a `custom` tool, which takes free text, becomes a function call with that text as
+/// its only argument.
 fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
     let mut fields = Fields::new(call, "a tool call")?;
     let id = fields.optional("id")?.unwrap_or_default();
@@ -290,7 +289,7 @@ pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequ
     Ok(())
 }
 
-/// Returns the variables that vLLM gives to a template for the fields of a request.
+/// Returns the template variables that vLLM derives from a request's fields.
 pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
     let mut arguments = match fields.get("chat_template_kwargs") {
         Some(Value::Object(arguments)) => arguments.clone(),
@@ -311,9 +310,8 @@ pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
     arguments
 }
 
-/// Adapts the body or a chunk of an engine's answer for the client. It gets the gateway's id, model name and counts of
-/// cached tokens, and loses the fields for KV transfers. In a whole body, the calls of those `tools` that take free text
-/// get back the form `custom`.
+/// Adapts an engine's response body or chunk for the client: sets the gateway's id, model name and cached token counts, and
+/// removes the KV transfer fields. In a whole body, calls to free-text `tools` are converted back to the `custom` form.
 pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) -> Value {
     let Some(fields) = body.as_object_mut() else { return body };
     fields.insert("id".into(), answer.id.as_str().into());
@@ -336,7 +334,7 @@ pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) ->
     body
 }
 
-/// Returns what an engine would send for an `answer` without any tokens: the body, or the chunks of a stream.
+/// Returns what an engine would send for an `answer` without any tokens: the body, or the stream chunks.
 pub(crate) fn empty_completion(answer: &Answer, is_streamed: bool) -> Vec<Value> {
     let (object, field) =
         if is_streamed { ("chat.completion.chunk", "delta") } else { ("chat.completion", "message") };
@@ -355,7 +353,7 @@ pub(crate) fn empty_completion(answer: &Answer, is_streamed: bool) -> Vec<Value>
     vec![completion, with_usage]
 }
 
-/// Writes the tokens that an answer has read from and written to the cache into the engine's `usage`.
+/// Writes a response's cache read and cache write token counts into the engine's `usage`.
 fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
     let mut details = match usage.get_mut("prompt_tokens_details") {
         Some(Value::Object(details)) => std::mem::take(details),
@@ -366,8 +364,8 @@ fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
     usage.insert("prompt_tokens_details".into(), details.into());
 }
 
-/// Writes the reasoning of a message to both `reasoning` and `reasoning_content`. Clients of vLLM read the first field,
-/// and clients of SGLang the second.
+/// Writes a message's reasoning to both `reasoning` and `reasoning_content`. vLLM clients read the first field, and SGLang
+/// clients the second.
 fn write_both_reasoning_fields(message: &mut Map<String, Value>) {
     let names = ["reasoning", "reasoning_content"];
     let Some(text) = names.iter().find_map(|name| message.get(*name)?.as_str()) else { return };
@@ -424,9 +422,9 @@ impl ChatEncoder {
         }
     }
 
-    /// Removes the streamed pieces of calls to tools that take free text from the `delta` of a chunk, because the text
-    /// can be extracted only from complete arguments. `finished` is the whole answer if this is the last chunk. The
-    /// complete calls are then added to the `delta`.
+    /// Removes streamed fragments of free-text tool calls from a chunk's `delta`, because the text can be extracted only from
+    /// complete arguments. `finished` is the whole response if this is the last chunk. The complete calls are then added to
+    /// the `delta`.
     fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&Answer>) {
         let mut calls = Vec::new();
         if let Some(Value::Array(pieces)) = delta.shift_remove("tool_calls") {

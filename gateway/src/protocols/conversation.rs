@@ -1,8 +1,7 @@
 //! A prompt in the form that all protocols share: an ordered list of typed items.
 //!
-//! Each item records the message of the client's request that it comes from, so that a change in a prompt can be traced
-//! back to that message. The order of reasoning and tool calls, and the raw text of arguments, are those in which the
-//! model generated them.
+//! Each item records the client message that it comes from, so that a change in a prompt can be traced back to that message.
+//! Reasoning and tool calls keep the order, and arguments the raw text, that the model generated.
 
 use std::collections::HashMap;
 
@@ -10,10 +9,10 @@ use serde_json::{Map, Value, json};
 
 use super::{ApiError, JSON_VALUES_MAX, Protocol, parse_bounded, parse_json};
 
-/// Limit of the tools of a request, and of those that a session remembers.
+/// Maximum tools in a request, and maximum tools that a session remembers.
 pub const TOOLS_MAX: usize = 1_024;
-/// Start of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens
-/// after it.
+/// Prefix of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens after
+/// it.
 pub const ATTRIBUTION: &str = "x-anthropic-billing-header:";
 
 /// The prompt of a request.
@@ -28,12 +27,12 @@ pub struct Conversation {
 /// A part of a conversation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Item {
-    /// Index of the message in the client's request; `None` for instructions outside of the messages.
+    /// The message's index in the client's request; `None` for instructions outside the messages.
     pub message: Option<usize>,
     /// The kind and the content of the item.
     pub content: ItemContent,
-    /// The fields of the item's message that the engine receives unchanged, such as `name`. An item with fields, even
-    /// empty ones, begins a message.
+    /// The message fields that the engine receives unchanged, such as `name`. An item with fields, even empty ones, starts a
+    /// message.
     pub fields: Option<Map<String, Value>>,
 }
 
@@ -53,20 +52,20 @@ pub enum ItemContent {
     User(Vec<Part>),
     /// Reasoning of the model.
     Reasoning(String),
-    /// Text that the model answered.
+    /// Text that the model generated.
     Text(String),
     /// A call of a tool by the model.
     ToolCall(ToolCall),
     /// What a tool returned.
     ToolResult {
-        /// Id of the tool call that this result answers.
+        /// Id of the tool call that this result belongs to.
         call_id: String,
         /// The text and media that the tool returned.
         parts: Vec<Part>,
     },
 }
 
-/// A part of the input of a user, or of a tool's result.
+/// One part of a user input or a tool result.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Part {
     /// Plain text.
@@ -106,7 +105,7 @@ pub struct ToolDefinition {
 pub const FREE_TEXT_ARGUMENT: &str = "input";
 
 impl ToolCall {
-    /// Parses the arguments as a JSON object. Empty or null arguments yield an empty object. Any other text that is no
+    /// Parses the arguments as a JSON object. Empty or null arguments yield an empty object. Any other text that is not an
     /// object is wrapped as `{"INVALID_JSON": text}`, so that the model sees its mistake.
     pub fn arguments_object(&self) -> Value {
         let parsed = match parse_json(self.arguments.as_bytes()) {
@@ -122,7 +121,7 @@ impl ToolCall {
         }
     }
 
-    /// Whether the arguments begin like an object.
+    /// Whether the arguments start like an object.
     pub(super) fn begins_object(&self) -> bool {
         self.arguments.trim_start().starts_with('{')
     }
@@ -134,7 +133,7 @@ impl ToolCall {
 }
 
 impl ToolDefinition {
-    /// The name that the model sees. It is unique, also if two namespaces have a tool with the same name.
+    /// The name that the model sees. It is unique, even if two namespaces have a tool with the same name.
     pub fn model_name(&self) -> String {
         match &self.namespace {
             Some(namespace) => format!("{namespace}__{}", self.name),
@@ -142,7 +141,7 @@ impl ToolDefinition {
         }
     }
 
-    /// The definition in the form of chat completions.
+    /// Returns the definition in chat completions format.
     pub fn to_json(&self) -> Value {
         let mut function = Map::new();
         function.insert("name".to_owned(), self.model_name().into());
@@ -157,7 +156,7 @@ impl Conversation {
         self.items.iter().any(|item| item.content.has_media())
     }
 
-    /// Returns a copy of the conversation without its items. The encoders of answers need only the tools.
+    /// Returns a copy of the conversation without its items. Response encoders need only the tools.
     pub fn only_tools(&self) -> Self {
         Self { tools: self.tools.clone(), items: Vec::new() }
     }
@@ -167,8 +166,8 @@ impl Conversation {
         self.tools.iter().find(|tool| tool.model_name() == model_name)
     }
 
-    /// Sorts the tool results that follow an answer into the order of their calls. Many templates do not show the ids of
-    /// calls, so the model can match results to calls only by their order.
+    /// Sorts the tool results that follow a response into call order. Many templates do not show call ids, so the model can
+    /// match results to calls only by their order.
     ///
     /// Ids may repeat, and a call may have several results.
     ///
@@ -191,7 +190,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// Finds the call of each result, and returns the results in their present order. The errors are those of
+    /// Finds each result's call, and returns the results in their current order. Returns the same errors as
     /// [`pair_results`](Self::pair_results).
     fn match_results(&self) -> Result<Vec<MatchedResult>, ApiError> {
         let mut calls_by_id: HashMap<&str, CallsWithId> = HashMap::new();
@@ -233,8 +232,8 @@ impl Conversation {
         Ok(results)
     }
 
-    /// Replaces the arguments of each tool call that are no JSON object by [`ToolCall::arguments_object`], because
-    /// engines refuse or drop such arguments. Valid arguments keep their exact text.
+    /// Replaces tool call arguments that are not a JSON object with [`ToolCall::arguments_object`], because engines refuse or
+    /// drop such arguments. Valid arguments keep their exact text.
     pub fn repair_arguments(&mut self) {
         for item in &mut self.items {
             if let ItemContent::ToolCall(call) = &mut item.content
@@ -250,12 +249,11 @@ impl Conversation {
         self.items.iter().take_while(|item| matches!(item.content, ItemContent::System(_))).count()
     }
 
-    /// Marks where a new message of the assistant begins within consecutive generated items, so that the engine receives
-    /// the messages that vLLM would make of the client's request.
+    /// Marks where a new assistant message starts within consecutive generated items, so that the engine receives the
+    /// messages that vLLM would derive from the client's request.
     ///
-    /// In the protocol Messages, the client's own messages are kept. In Responses, a second reasoning or a second text
-    /// begins a new message. A message with a tool call is never ended early, because the results must follow it
-    /// directly.
+    /// In the Messages protocol, the client's own messages are kept. In Responses, a second reasoning or a second text starts
+    /// a new message. A message with a tool call is never ended early, because the results must follow it directly.
     pub(super) fn separate_answers(&mut self, protocol: Protocol) {
         /// The content of the message so far.
         #[derive(Default)]
@@ -280,7 +278,7 @@ impl Conversation {
                 _ => false,
             };
             if begins_message && !seen.has_call {
-                // An item with fields begins a message.
+                // An item with fields starts a message.
                 item.fields = Some(Map::new());
                 seen = Seen::default();
             }
@@ -294,7 +292,7 @@ impl Conversation {
         }
     }
 
-    /// Returns the messages in the form of chat completions, as vLLM translates them from the client's `protocol`.
+    /// Returns the messages in chat completions format, as vLLM translates them from the client's `protocol`.
     pub fn to_messages(&self, protocol: Protocol) -> Vec<Value> {
         let mut messages = Vec::new();
         for items in self.items.chunk_by(are_in_one_message) {
@@ -315,10 +313,10 @@ struct CallsWithId {
     missing_results: usize,
 }
 
-/// The result of a tool, with the position of its call. Results are sorted by these fields, in their order.
+/// A tool result, with its call's position. Results are sorted by these fields, in declaration order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct MatchedResult {
-    /// Index of the last generated item before the result, which is equal for all results of a turn.
+    /// Index of the last generated item before the result, which is equal for all results in a turn.
     turn: usize,
     call_index: usize,
     /// Index of the result among the items.
@@ -367,12 +365,12 @@ impl ItemContent {
         self.parts().iter().any(|part| matches!(part, Part::Media(_)))
     }
 
-    /// Whether the model generated it.
+    /// Whether the model generated this content.
     pub fn is_generated(&self) -> bool {
         matches!(self, Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_))
     }
 
-    /// The role of the message that contains it.
+    /// The role of the message that contains this content.
     pub fn role(&self) -> &'static str {
         match self {
             Self::System(_) => "system",
@@ -388,8 +386,8 @@ fn are_in_one_message(previous: &Item, item: &Item) -> bool {
     previous.content.is_generated() && item.content.is_generated() && item.fields.is_none()
 }
 
-/// Converts the `items` of one message to a message of chat completions. `items` is either a single input (instructions,
-/// a user's message or a tool's result), or the generated items of one answer. It must not be empty.
+/// Converts one message's `items` to a chat completions message. `items` is either a single input (instructions, a user's
+/// message or a tool's result), or the generated items from one response. It must not be empty.
 fn to_message(items: &[Item], protocol: Protocol) -> Value {
     let first = &items[0];
     let role = ("role", first.content.role().into());
@@ -420,7 +418,7 @@ fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
     fields.into_iter().collect()
 }
 
-/// Returns the content of a message, without the references to tools: a string for a single text, or else a list of parts.
+/// Returns a message's content, without tool references: a string for a single text, or else a list of parts.
 fn content_of(parts: &[Part]) -> Value {
     if let [Part::Text(text)] = parts {
         return text.as_str().into();

@@ -1,4 +1,4 @@
-//! The lists that decide which fields of a request reach the engine. Their content is in `field_lists.toml`.
+//! The lists that decide which request fields reach the engine. Their content is in `field_lists.toml`.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::LazyLock;
@@ -27,14 +27,13 @@ pub fn is_own_field(name: &str) -> bool {
     LISTS.own.contains(name)
 }
 
-/// Decides about the `unread` fields of a request, which the protocol's parser has left over. Fields that engines
-/// understand are moved to `engine_fields`, unless they are set there already. `also_passed` names further such fields,
-/// from `--pass-fields`.
+/// Handles the `unread` request fields, which the protocol's parser has left over. Fields that engines understand are moved
+/// to `engine_fields`, unless they are set there already. `also_passed` names further such fields, from `--pass-fields`.
 ///
 /// Returns the names of unknown fields. The gateway ignores them, as engines do.
 ///
 /// # Errors
-/// [`ApiError`]: a field would change the answer, and cannot be passed on.
+/// [`ApiError`]: a field would change the response, and cannot be passed on.
 pub(super) fn pass_on(
     unread: Map<String, Value>,
     protocol: Protocol,

@@ -1,14 +1,14 @@
-//! The fields of a JSON object, which are taken out one by one, and the JSON of clients.
+//! Client JSON parsing, and a JSON object whose fields are taken out one by one.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::ApiError;
 
-/// Fields that do not affect a prompt. The types of the library would reject new values of them.
+/// Fields that do not affect a prompt. The library's types would reject new values for them.
 const UNUSED: &[&str] =
     &["async", "caller", "defer_loading", "disable_parallel_tool_use", "status", "strict", "summary"];
-/// Number of characters of a value that an error message shows.
+/// Maximum characters from a value that an error message shows.
 const SHOWN_CHARS_MAX: usize = 40;
 
 /// Fields that have not been read yet.
@@ -40,11 +40,10 @@ impl Fields {
         self.optional(name)?.ok_or_else(|| ApiError::invalid(format!("`{name}` is missing")))
     }
 
-    /// Deserialises the remaining fields as a type of the library `dynamo-protocols`. Null fields and those in [`UNUSED`]
-    /// are dropped first.
+    /// Deserialises the remaining fields as a `dynamo-protocols` type. Null fields and those in [`UNUSED`] are dropped first.
     ///
-    /// `name` is the path of the object in the request, for error messages. `defaults` has names and values for the
-    /// fields that the type requires, but clients may omit.
+    /// `name` is the object's path in the request, for error messages. `defaults` has names and values for the fields that
+    /// the type requires, but clients may omit.
     pub(crate) fn read<T: DeserializeOwned>(
         mut self,
         name: &str,
@@ -85,8 +84,8 @@ impl Fields {
         Value::Object(self.0)
     }
 
-    /// Adds an entry `PATH.NAME` to the remaining fields for each field of the nested `object` that is not listed in
-    /// `read`. Unknown nested fields are thus reported as ignored, like unknown fields at the top of a request.
+    /// Adds an entry `PATH.NAME` to the remaining fields for each field in the nested `object` that is not listed in `read`.
+    /// Unknown nested fields are thus reported as ignored, like unknown top-level fields.
     pub(crate) fn keep_unread(&mut self, path: &str, object: &Value, read: &[&str]) {
         let Value::Object(nested) = object else { return };
         for (name, value) in nested {
@@ -132,7 +131,7 @@ fn shorten(value: impl ToString) -> String {
     }
 }
 
-/// Limit of the values in a JSON text of a client.
+/// Maximum values in a client's JSON text.
 pub(crate) const JSON_VALUES_MAX: usize = 1 << 20;
 
 /// Whether a JSON text has more than `values_max` values.
@@ -149,9 +148,8 @@ pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize)
     serde_json::from_slice(json)
 }
 
-/// Parses JSON with a bounded number of values. Invalid UTF-8 and unpaired surrogates are replaced by U+FFFD and not
-/// refused. Clients cut long outputs of tools within a character, and would repeat the invalid text in every later
-/// request.
+/// Parses JSON with a bounded number of values. Invalid UTF-8 and unpaired surrogates are replaced by U+FFFD and not refused.
+/// Clients truncate long tool outputs mid-character, and would repeat the invalid text in every later request.
 pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
     if let Ok(value) = parse_bounded(json, JSON_VALUES_MAX) {
         return Ok(value);
@@ -181,7 +179,7 @@ fn replace_lone_surrogates(json: &str) -> String {
                 rest = &rest[ESCAPE_BYTES..];
                 continue;
             }
-            // The second backslash of an escaped backslash begins no escape.
+            // The second character of an escaped backslash does not start an escape.
             _ if rest.starts_with(r"\\") => 2,
             _ => 1,
         };
@@ -191,7 +189,7 @@ fn replace_lone_surrogates(json: &str) -> String {
     replaced + rest
 }
 
-/// Returns the UTF-16 code unit of the escape `\uXXXX` at the start of a text; `None` if it begins otherwise.
+/// Returns the UTF-16 code unit for a leading `\uXXXX` escape; `None` if the text does not start with one.
 fn escaped_unit(text: &str) -> Option<u16> {
     let digits = text.strip_prefix(r"\u")?.get(..4)?;
     u16::from_str_radix(digits, 16).ok()

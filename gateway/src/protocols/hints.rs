@@ -1,7 +1,7 @@
-//! What clients report about a request and its session, in all forms that they use.
+//! Client hints about a request and its session, in every format that clients use.
 //!
-//! Headers take precedence over fields of the body. An invalid value has no effect. Only Dynamo's two sampling
-//! parameters change an answer.
+//! Headers take precedence over body fields. An invalid value has no effect. Only Dynamo's two sampling parameters change a
+//! response.
 
 use std::cmp::Reverse;
 use std::str::FromStr;
@@ -13,11 +13,11 @@ use serde_json::{Map, Value};
 
 use super::Fields;
 
-/// Duration of a cache marker that has no `ttl`. It is the default of `cache_control` in Anthropic's API.
+/// Duration of a cache marker without a `ttl`. It is the `cache_control` default in Anthropic's API.
 const CACHE_DURATION: Duration = Duration::from_secs(300);
 /// Duration of `prompt_cache_options` and `prompt_cache_breakpoint` without a `ttl`. It is their default in OpenAI's API.
 const BREAKPOINT_DURATION: Duration = Duration::from_secs(1_800);
-/// Longest duration of a cache marker. It allows the longest `prompt_cache_retention` of OpenAI's API, which is `24h`.
+/// Maximum cache marker duration. It allows the longest `prompt_cache_retention` in OpenAI's API, which is `24h`.
 const CACHE_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 const _: () = assert!(
     CACHE_DURATION.as_secs() <= CACHE_DURATION_MAX.as_secs()
@@ -34,7 +34,7 @@ const DEFAULT_PRIORITY: u64 = 35;
 const PRIORITY_MAX: u64 = 100;
 /// Limit of the ranges in a request.
 const RANGES_MAX: usize = 32;
-/// Limit of the names of engines in a request.
+/// Maximum engine names in a request.
 const NAMES_MAX: usize = 32;
 /// The fields of `nvext` that have an effect. Others are counted as ignored.
 const NVEXT_FIELDS: &[&str] = &[
@@ -98,19 +98,19 @@ pub struct RequestHints {
     pub sampling: Map<String, Value>,
     /// Expected number of output tokens.
     pub output_tokens: Option<u32>,
-    /// Separates the cache of this client from those of others.
+    /// Isolates this client's cache from other clients' caches.
     pub cache_salt: Option<String>,
     /// Prefixes that the client marked for caching, such as with `cache_control`.
     pub markers: Vec<CacheMarker>,
-    /// Whether the engine computes the start of the next prompt right after the answer.
+    /// Whether the engine computes the start of the next prompt right after the response.
     pub computes_next_prompt: bool,
-    /// Whether the request only announces that its conversation will continue. No engine answers it.
+    /// Whether the request only announces that its conversation will continue. No engine serves it.
     pub is_prewarm: bool,
-    /// The expected time from the answer to the next request of the session.
+    /// The expected time from the response to the session's next request.
     pub next_request_after: Option<Duration>,
 }
 
-/// The order of waiting requests: the greatest one starts first. Fields are compared in their order.
+/// The order of waiting requests: the greatest one starts first. Fields are compared in declaration order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Precedence {
     /// Dynamo's `strict_priority`, which engines do not receive.
@@ -123,7 +123,7 @@ pub struct Precedence {
     pub first_token_ms: Option<Reverse<u32>>,
 }
 
-/// The engines that a request asks for, by their names or those of their `dns+` services.
+/// The engines that a request asks for, by engine name or `dns+` service name.
 #[derive(Debug, Clone, Default)]
 pub struct EngineChoice {
     /// The engine that serves the request, if that engine is available.
@@ -137,8 +137,8 @@ pub struct EngineChoice {
 }
 
 impl EngineChoice {
-    /// Reads which engines a request requires or prefers from `nvext`, Dynamo's extension of the request body. The
-    /// gateway treats Dynamo's "taints" as names of engines.
+    /// Reads which engines a request requires or prefers from `nvext`, Dynamo's request body extension. The gateway treats
+    /// Dynamo's "taints" as engine names.
     fn read(nvext: &Value) -> Self {
         // Dynamo can name a prefill and a decode worker. Here one engine does both, so the first name counts.
         let worker = first_field(nvext, &["backend_instance_id", "decode_worker_id", "prefill_worker_id"]);
@@ -217,11 +217,10 @@ impl CacheMarker {
         Self { end, duration: duration.min(CACHE_DURATION_MAX) }
     }
 
-    /// Converts a client's JSON `range`, which asks to retain some tokens with a priority, to a cache marker. `format`
-    /// gives the names of its fields. Returns `None` if the range is invalid, or its priority is not above the default.
+    /// Converts a client's JSON `range`, which asks to retain some tokens with a priority, to a cache marker. `format` gives
+    /// its field names. Returns `None` if the range is invalid, or its priority is not above the default.
     ///
-    /// The marker covers the whole prefix up to the end of the range, because a block is useless without the earlier
-    /// ones.
+    /// The marker covers the whole prefix up to the range's end, because a block is useless without the earlier ones.
     fn from_range(range: &Value, format: &RangeFormat) -> Option<Self> {
         let priority = range["priority"].as_u64()?;
         if priority <= DEFAULT_PRIORITY || priority > PRIORITY_MAX {
@@ -251,7 +250,7 @@ fn parse_duration(ttl: &Value) -> Option<Duration> {
     hearth_text::duration::parse(&text, hearth_text::duration::TimeUnit::Seconds).ok()
 }
 
-/// Returns the first of some fields of an object that is not null.
+/// Returns the first non-null field in an object among those in `names`.
 fn first_field<'a>(object: &'a Value, names: &[&str]) -> Option<&'a Value> {
     names.iter().map(|name| &object[name]).find(|value| !value.is_null())
 }
@@ -266,8 +265,8 @@ fn number_of(value: &Value) -> Option<u32> {
     u32::try_from(value.as_u64()?).ok()
 }
 
-/// Removes all fields that can name a session from the `fields` of a request, and returns the name with the highest
-/// precedence; `None` if no field has a name. `nvext` is Dynamo's extension of the request.
+/// Removes all fields that can name a session from a request's `fields`, and returns the name with the highest precedence;
+/// `None` if no field has a name. `nvext` is Dynamo's request extension.
 fn take_session_name(fields: &mut Fields, nvext: &Value) -> Option<String> {
     let client_metadata = fields.take("client_metadata").unwrap_or_default();
     let metadata = fields.take("metadata").unwrap_or_default();
@@ -317,8 +316,8 @@ impl RequestHints {
         hints
     }
 
-    /// Removes the fields that ask to cache the whole prompt from a request, and adds a cache marker for each of them.
-    /// One of these fields can also make the request a prewarm. `nvext` is Dynamo's extension of the request.
+    /// Removes the fields that ask to cache the whole prompt from a request, and adds a cache marker for each. One of these
+    /// fields can also make the request a prewarm. `nvext` is Dynamo's request extension.
     fn take_prompt_markers(&mut self, fields: &mut Fields, nvext: &Value) {
         let cache_control = fields.take("cache_control").unwrap_or_default();
         let options = fields.take("prompt_cache_options").unwrap_or_default();
@@ -346,7 +345,7 @@ impl RequestHints {
         self.markers.push(CacheMarker::new(end, duration));
     }
 
-    /// Adds the markers for a list of ranges of tokens.
+    /// Adds the markers for a list of token ranges.
     fn mark_ranges(&mut self, ranges: &Value, format: &RangeFormat) {
         let Value::Array(ranges) = ranges else { return };
         for range in ranges.iter().take(RANGES_MAX) {
@@ -359,8 +358,8 @@ impl RequestHints {
     /// Removes the cache markers from the JSON of a tool, a message or a content block, including those in its parts, and
     /// adds them to `self.markers`.
     ///
-    /// The marked prefix ends after `item_count` items of the conversation. A caller that does not know this number yet
-    /// corrects it with [`move_markers`](Self::move_markers).
+    /// The marked prefix ends after `item_count` conversation items. A caller that does not know this number yet corrects it
+    /// with [`move_markers`](Self::move_markers).
     pub(super) fn take_markers(&mut self, value: &mut Value, item_count: usize) {
         let Value::Object(fields) = value else { return };
         for (name, default) in
@@ -387,9 +386,9 @@ impl RequestHints {
         }
     }
 
-    /// Corrects the position of the markers that were added since `self.markers` had the length `first_marker`. Their
-    /// prefix then ends after `item_count` items, and after `part_count` parts of the last of these items. Without a
-    /// `part_count`, each marker keeps its number of parts.
+    /// Repositions the markers that were added since `self.markers` had the length `first_marker`. Their prefix then ends
+    /// after `item_count` items, and after `part_count` parts in the last item. Without a `part_count`, each marker keeps its
+    /// part count.
     pub(super) fn move_markers(&mut self, first_marker: usize, item_count: usize, part_count: Option<usize>) {
         for marker in &mut self.markers[first_marker..] {
             if let MarkerPosition::Items { part_count: previous, .. } = marker.end {
@@ -398,7 +397,7 @@ impl RequestHints {
         }
     }
 
-    /// Adjusts the cache markers after `count` items were inserted before the marked items of the conversation.
+    /// Adjusts the cache markers after `count` items were inserted before the conversation's marked items.
     pub fn shift_markers(&mut self, count: usize) {
         for marker in &mut self.markers {
             if let MarkerPosition::Items { item_count, .. } = &mut marker.end {
@@ -478,7 +477,7 @@ impl RequestHints {
         }
     }
 
-    /// Reads the names of the session and of its parent. Dynamo's headers take precedence over those of agents.
+    /// Reads the session name and the parent session name. Dynamo's headers take precedence over agent headers.
     fn read_session_headers(&mut self, headers: &HeaderMap) {
         if let Some(session) = first_header(headers, SESSION_HEADERS) {
             self.session = Some(session.to_owned());
@@ -523,18 +522,18 @@ impl RequestHints {
         }
     }
 
-    /// Whether the client wants the blocks of the conversation in memory before the next request.
+    /// Whether the client wants the conversation's blocks in memory before the next request.
     pub const fn wants_prefetch(&self) -> bool {
         self.is_prewarm || self.next_request_after.is_some()
     }
 
-    /// Whether the blocks of the conversation are useless after this request.
+    /// Whether the conversation's blocks are useless after this request.
     pub const fn ends_conversation(&self) -> bool {
         self.is_final || !matches!(self.class, RequestClass::Turn)
     }
 }
 
-/// Reads the purpose of a request from the headers of Claude Code and Codex.
+/// Reads a request's purpose from the Claude Code and Codex headers.
 fn request_class(headers: &HeaderMap) -> RequestClass {
     match header(headers, "x-claude-code-request-class") {
         Some("compaction") => return RequestClass::Compaction,

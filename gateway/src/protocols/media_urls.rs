@@ -1,10 +1,10 @@
-//! The URLs of images, audio, video and files in a request.
+//! Validation of the image, audio, video and file URLs in a request.
 //!
 //! An engine fetches these URLs from inside the cluster, and may read local files for them. A request therefore reaches an
 //! engine only if each URL contains its data, or names a host that the operator has listed.
 //!
-//! Engines recognise media by the names of fields as well as by the `type` of a part, and in messages of any role. The check
-//! therefore searches all JSON that an engine receives unchanged, whatever its shape.
+//! Engines recognise media by field name as well as by a part's `type`, and in messages with any role. The check therefore
+//! searches all JSON that an engine receives unchanged, whatever its shape.
 
 use std::str::FromStr;
 
@@ -33,7 +33,7 @@ const SCHEMA_FIELDS: [&str; 3] = ["response_format", "structured_outputs", "json
 const INLINE_FIELDS: [&str; 4] = ["file_data", "image_pil", "image_embeds", "audio_embeds"];
 const DATA_SCHEME: &str = "data:";
 
-/// An entry of `--media-hosts`: `HOST` for the default ports of HTTP and HTTPS, or `HOST:PORT`. It is in lower case.
+/// An entry in `--media-hosts`: `HOST` for the default HTTP and HTTPS ports, or `HOST:PORT`. It is in lower case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MediaHost(String);
 
@@ -53,7 +53,7 @@ impl FromStr for MediaHost {
     }
 }
 
-/// Checks all URLs of media in a request, including those of a stored conversation that it continues.
+/// Checks all media URLs in a request, including those in a stored conversation that it continues.
 ///
 /// # Errors
 /// [`ApiError`]: a URL is neither a `data:` URL nor one of the `hosts`. The message names the setting.
@@ -82,7 +82,7 @@ pub fn check_media_urls(request: &GenerateRequest, hosts: &[MediaHost]) -> Resul
 enum Place {
     /// A string is a URL. An object describes media.
     Url,
-    /// The value is part of the description of media.
+    /// The value is part of a media description.
     Media,
     Other,
 }
@@ -174,10 +174,10 @@ struct HttpOrigin {
 }
 
 impl HttpOrigin {
-    /// Returns the server of a URL; `None` unless the URL starts with its scheme and its server in their normal forms.
+    /// Returns a URL's server; `None` unless the URL starts with its scheme and its server in their normal forms.
     ///
-    /// URL parsers disagree about user information, backslashes, white space, escapes, international names and unusual forms
-    /// of IP addresses. With any of these, an engine could connect to another host than the one that was checked.
+    /// URL parsers disagree about user information, backslashes, white space, escapes, international names and unusual IP
+    /// address forms. With any of these, an engine could connect to a different host from the one that was checked.
     fn of(text: &str) -> Option<Self> {
         let url = Url::parse(text).ok()?;
         if !matches!(url.scheme(), "http" | "https") || text.contains(char::is_control) {

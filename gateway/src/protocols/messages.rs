@@ -1,4 +1,4 @@
-//! Messages: <https://docs.claude.com/en/api/messages>.
+//! The Messages API: <https://docs.claude.com/en/api/messages>.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,8 +16,8 @@ use super::{
 };
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolCall, ToolDefinition};
 
-/// Translates a request of Anthropic's Messages API to the form of chat completions: moves its conversation and its
-/// options from `fields` into the `request`. Fields that need no translation stay in `fields`.
+/// Translates an Anthropic Messages API request to chat completions format: moves its conversation and its options from
+/// `fields` into the `request`. Fields that need no translation stay in `fields`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     read_conversation(fields, request)?;
 
@@ -46,8 +46,8 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
     read_tool_choice(Some(translate_tool_choice(choice)?), request)
 }
 
-/// Moves `tools`, `system` and `messages` into the conversation of the `request`, and records their cache markers. If the
-/// last message is a text of the assistant, the engine is asked to continue that text.
+/// Moves `tools`, `system` and `messages` into the `request` conversation, and records their cache markers. If the last
+/// message is assistant text, the engine is asked to continue that text.
 fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for mut tool in fields.list("tools")? {
         request.hints.take_markers(&mut tool, 0);
@@ -73,7 +73,7 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
     replace_unknown_references(&mut request.conversation);
     request.conversation.separate_answers(Protocol::Messages);
 
-    // A text of the model at the end of the conversation is the start of the answer.
+    // Model text that ends the conversation is the start of the response.
     if let Some(last) = request.conversation.items.last()
         && last.message == Some(last_index)
         && matches!(last.content, ItemContent::Text(_))
@@ -84,8 +84,8 @@ fn read_conversation(fields: &mut Fields, request: &mut GenerateRequest) -> Resu
     Ok(())
 }
 
-/// Translates `output_config` and `output_format`, which have the reasoning effort and the JSON schema of the answer.
-/// `engine` is the map of the fields that the engine receives. Other fields of `output_config` are refused.
+/// Translates `output_config` and `output_format`, which have the reasoning effort and the response's JSON schema. `engine`
+/// holds the fields that the engine receives. Other `output_config` fields are refused.
 fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut config = Fields::new(fields.take("output_config").unwrap_or(json!({})), "`output_config`")?;
     if let Some(effort) = config.take("effort") {
@@ -125,7 +125,7 @@ fn read_thinking(
             arguments.entry("enable_thinking").or_insert(true.into());
             engine.insert("chat_template_kwargs".into(), arguments.into());
 
-            // Claude Code's budget is one token less than the answer. It is omitted, because it limits nothing and
+            // Claude Code's budget is one token less than the output limit. It is omitted, because it limits nothing and
             // because vLLM refuses budgets for models that do not reason.
             let limit = engine.get("max_tokens").and_then(Value::as_u64).unwrap_or(u64::MAX);
             if let Some(budget) = thinking["budget_tokens"].as_u64()
@@ -139,8 +139,8 @@ fn read_thinking(
     Ok(())
 }
 
-/// Applies one edit of the field `context_management` to the conversation. The only supported edit is `clear_thinking`,
-/// which empties the reasoning of all but the last turns. Its field `keep` gives the number of these turns, by default 1.
+/// Applies one `context_management` edit to the conversation. The only supported edit is `clear_thinking`, which clears the
+/// reasoning in all but the last turns. Its `keep` field gives the number of these turns, by default 1.
 fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiError> {
     if !edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking")) {
         return Err(ApiError::unsupported("context_management", "shorten the conversation in the client"));
@@ -148,7 +148,7 @@ fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiEr
     let keeps_all = edit["keep"] == "all" || edit["keep"]["type"] == "all";
     let mut turns_to_keep = if keeps_all { u64::MAX } else { edit["keep"]["value"].as_u64().unwrap_or(1) };
 
-    // A turn begins with the input of the user, and includes all calls of tools after it. Only turns with reasoning count.
+    // A turn starts with user input, and includes all tool calls after it. Only turns with reasoning count.
     let mut turn_has_reasoning = false;
     for item in conversation.items.iter_mut().rev() {
         match &mut item.content {
@@ -164,7 +164,7 @@ fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiEr
     Ok(())
 }
 
-/// Converts the definition of a tool to a function of chat completions.
+/// Converts a tool definition to a chat completions function.
 fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let mut tool = Fields::new(tool, "a tool")?;
     let strict = tool.take("strict");
@@ -199,9 +199,8 @@ fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     Ok(ToolDefinition { name, namespace: None, function, takes_free_text: false })
 }
 
-/// Applies the `changes`, which are the blocks `tool_addition` and `tool_removal` of a conversation, to its `tools` in
-/// their order. A template shows only one list of tools, so the whole prompt uses the list that is valid at the end of
-/// the conversation.
+/// Applies the `changes`, which are a conversation's `tool_addition` and `tool_removal` blocks, to its `tools` in order. A
+/// template shows only one tool list, so the whole prompt uses the list that is valid at the end of the conversation.
 fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<(), ApiError> {
     if changes.is_empty() {
         return Ok(());
@@ -241,7 +240,8 @@ fn change_tools(tools: &mut Vec<ToolDefinition>, changes: Vec<Value>) -> Result<
     Ok(())
 }
 
-/// Replaces each reference to a tool that the request lacks by its name, because templates refuse such references.
+/// Replaces each reference to a tool that the request does not define with the tool's name, because templates refuse such
+/// references.
 fn replace_unknown_references(conversation: &mut Conversation) {
     let names: HashSet<&String> = conversation.tools.iter().map(|tool| &tool.name).collect();
     for item in &mut conversation.items {
@@ -256,10 +256,10 @@ fn replace_unknown_references(conversation: &mut Conversation) {
     }
 }
 
-/// Appends the `content` of one message to the conversation of the `request`, and records its cache markers. `message` is
-/// the index of the message, or `None` for the field `system`.
+/// Appends one message's `content` to the `request` conversation, and records its cache markers. `message` is the message
+/// index, or `None` for the `system` field.
 ///
-/// Adjacent blocks of user input, or of instructions, become one item. Blocks that add or remove a tool are collected in
+/// Adjacent user input blocks, or instruction blocks, become one item. Blocks that add or remove a tool are collected in
 /// `tool_changes`.
 fn read_content(
     request: &mut GenerateRequest,
@@ -313,8 +313,7 @@ fn push_item(items: &mut Vec<Item>, item: Item) {
     }
 }
 
-/// Converts a content block in a message with this `role` to the content of an item; `None` if the block is left out of
-/// the prompt.
+/// Converts a content block in a message with this `role` to item content; `None` if the block is left out of the prompt.
 fn read_block(role: &Role, block: Value) -> Result<Option<ItemContent>, ApiError> {
     let mut block = Fields::new(block, "a content block")?;
     match (role, block.kind()) {
@@ -335,7 +334,7 @@ fn read_block(role: &Role, block: Value) -> Result<Option<ItemContent>, ApiError
     }
 }
 
-/// Returns the content of a block in a message of the assistant; `None` if the prompt leaves the block out.
+/// Returns a block's content in an assistant message; `None` if the prompt omits the block.
 fn read_assistant_block(mut block: Fields) -> Result<Option<ItemContent>, ApiError> {
     match block.kind() {
         Some("thinking" | "text" | "tool_use") => {
@@ -397,12 +396,12 @@ fn translate_tool_choice(choice: Value) -> Result<Value, ApiError> {
     })
 }
 
-/// Returns the body of an answer.
+/// Returns the response body.
 pub(super) fn to_body(answer: &Answer) -> Value {
     json!(to_message(answer))
 }
 
-/// Returns the message with all items of the answer so far.
+/// Returns the message with all response items so far.
 fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
     let api::AnthropicMessageDeltaBody { stop_reason, stop_sequence } = to_stop(&answer.stop);
     api::AnthropicMessageResponse {
@@ -417,8 +416,8 @@ fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
     }
 }
 
-/// Converts an item of an answer to a content block of Messages. Returns `None` for a tool call whose arguments are
-/// incomplete because the answer has reached its limit of tokens.
+/// Converts a response item to a Messages content block. Returns `None` for a tool call whose arguments are incomplete
+/// because the response reached its token limit.
 fn block_of(item: &AnswerItem, stop: &StopReason) -> Option<OutputBlock> {
     Some(match item.clone() {
         AnswerItem::Reasoning(thinking) => {
@@ -453,7 +452,7 @@ fn to_stop(stop: &StopReason) -> api::AnthropicMessageDeltaBody {
 /// the cache.
 fn to_usage(usage: Usage) -> api::AnthropicUsage {
     // The last token always counts as input. Claude Code ignores a final count of 0, adds the whole prompt from the first
-    // event to the cached tokens, and then compacts a conversation that fills only half of its window.
+    // event to the cached tokens, and then compacts a conversation that fills only half its window.
     let cacheable_tokens = usage.prompt_tokens.saturating_sub(1);
     let cached_tokens = usage.cached_tokens.min(cacheable_tokens);
     let written_tokens = usage.written_tokens.min(cacheable_tokens - cached_tokens);
@@ -468,13 +467,13 @@ fn to_usage(usage: Usage) -> api::AnthropicUsage {
 /// Writes the events of a message. One content block is open at a time.
 #[derive(Default)]
 pub(super) struct MessagesEncoder {
-    /// Number of blocks that have begun. The last one is open.
+    /// Number of blocks that have started. The last one is open.
     block_count: u32,
 }
 
 impl MessagesEncoder {
-    /// Counts a new content block, and returns the event that begins it. The kind of the block follows from `event`,
-    /// which is its first output. The block starts empty, and the caller sends the output as a delta.
+    /// Counts a new content block, and returns the event that starts it. The block's kind follows from `event`, which is its
+    /// first output. The block starts empty, and the caller sends the output as a delta.
     fn open(&mut self, event: &OutputEvent) -> StreamEvent {
         let content_block = match event {
             OutputEvent::Reasoning(_) => OutputBlock::Thinking { thinking: "".into(), signature: "".into() },
@@ -509,8 +508,8 @@ impl MessagesEncoder {
     }
 }
 
-/// Converts an output `event` of the model to a delta for the open content block; `None` if there is nothing to send yet.
-/// The `answer` must contain the event already.
+/// Converts a model output `event` to a delta for the open content block; `None` if there is nothing to send yet. The
+/// `answer` must contain the event already.
 fn to_delta(event: &OutputEvent, answer: &Answer) -> Option<Delta> {
     match event {
         OutputEvent::Reasoning(text) => Some(Delta::ThinkingDelta { thinking: text.clone() }),
@@ -519,7 +518,7 @@ fn to_delta(event: &OutputEvent, answer: &Answer) -> Option<Delta> {
             Some(AnswerItem::ToolCall(call)) if call.begins_object() => {
                 Some(Delta::InputJsonDelta { partial_json: text.clone() })
             }
-            // Arguments that do not begin like an object are sent as an object when their block ends.
+            // Arguments that do not start like an object are sent as an object when their block ends.
             _ => None,
         },
         OutputEvent::ToolCall(_) => None,
@@ -538,7 +537,7 @@ impl EventEncoder for MessagesEncoder {
 
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
         let mut events = Vec::new();
-        // The event belongs to the last item, which begins with it if there are more items than blocks.
+        // The event belongs to the last item, which starts with it if there are more items than blocks.
         if to_u32(answer.items.len()) > self.block_count {
             let previous_item = answer.items.iter().nth_back(1);
             events = self.close(previous_item);

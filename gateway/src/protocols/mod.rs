@@ -1,9 +1,9 @@
-//! The protocols of clients: chat completions, Responses and Messages, and also completions and embeddings.
+//! Client protocols: chat completions, Responses and Messages, and also completions and embeddings.
 //!
-//! Each module parses requests into a [`GenerateRequest`], which becomes a chat completion of the engine. Clients of chat
-//! completions receive the engine's own JSON. For Responses and Messages, the [`OutputEvent`]s in that JSON become the events
-//! or the body of the protocol. A request is converted to the types of `dynamo-protocols` element by element, so that
-//! unknown fields and kinds do not invalidate it.
+//! Each module parses requests into a [`GenerateRequest`], which becomes an engine chat completion. Chat completion clients
+//! receive the engine's own JSON. For Responses and Messages, the [`OutputEvent`]s in that JSON become the protocol's events
+//! or body. A request is converted to `dynamo-protocols` types element by element, so that unknown fields and kinds do not
+//! invalidate it.
 
 pub mod chat;
 pub mod conversation;
@@ -60,7 +60,7 @@ impl Protocol {
         }
     }
 
-    /// The path at which an engine serves a request of the protocol.
+    /// The path at which an engine serves this protocol's requests.
     pub const fn engine_path(self) -> &'static str {
         match self {
             Self::Chat | Self::Responses | Self::Messages => "/v1/chat/completions",
@@ -69,7 +69,7 @@ impl Protocol {
         }
     }
 
-    /// The start of the ids of answers.
+    /// The response id prefix.
     pub const fn id_prefix(self) -> &'static str {
         match self {
             Self::Chat => "chatcmpl-",
@@ -80,17 +80,17 @@ impl Protocol {
         }
     }
 
-    /// Whether the gateway writes the answers. Otherwise clients receive the engine's JSON.
+    /// Whether the gateway writes the responses. Otherwise clients receive the engine's JSON.
     pub const fn is_translated(self) -> bool {
         matches!(self, Self::Responses | Self::Messages)
     }
 
-    /// Whether the prompt of a request is a conversation.
+    /// Whether this protocol's prompts are conversations.
     pub const fn has_conversation(self) -> bool {
         !matches!(self, Self::Completions | Self::Embeddings)
     }
 
-    /// Returns the body of the answer to a request that counts tokens.
+    /// Returns the response body for a token count request.
     pub fn token_count_body(self, tokens: usize) -> Value {
         match self {
             Self::Messages => json!(anthropic::AnthropicCountTokensResponse { input_tokens: to_u32(tokens) }),
@@ -110,7 +110,7 @@ pub struct GenerateRequest {
     pub conversation: Conversation,
     /// The other fields that the engine receives, such as sampling parameters and `tool_choice`.
     pub fields: Map<String, Value>,
-    /// The number of answers that the engine generates; at least 1.
+    /// The number of choices that the engine generates; at least 1.
     pub choices: usize,
     /// Whether the client wants events and not one body.
     pub is_streamed: bool,
@@ -120,12 +120,12 @@ pub struct GenerateRequest {
     pub hints: RequestHints,
     /// Names of the fields that the gateway does not know.
     pub ignored: Vec<String>,
-    /// What the protocol needs for its answer.
+    /// What the protocol needs for its response.
     pub reply: ReplyOptions,
 }
 
 impl GenerateRequest {
-    /// Parses the body of a request. `also_passed` are the fields that the operator adds to those that engines receive.
+    /// Parses a request body. `also_passed` are the fields that the operator adds to those that engines receive.
     ///
     /// # Errors
     /// [`ApiError`], which names the invalid or unsupported field.
@@ -196,7 +196,7 @@ impl GenerateRequest {
         Ok(request)
     }
 
-    /// Returns the number of answers that the fields ask for: `n` or `best_of` for each prompt of a batch.
+    /// Returns the number of choices that the fields ask for: `n` or `best_of` for each prompt in a batch.
     fn count_choices(&self) -> Result<usize, ApiError> {
         let mut per_prompt = 1;
         for name in ["n", "best_of"] {
@@ -208,7 +208,7 @@ impl GenerateRequest {
             per_prompt = per_prompt.max(count);
         }
         let prompt_count = match self.fields.get("prompt") {
-            // A list of numbers has the token ids of one prompt.
+            // A list of numbers is one prompt's token ids.
             Some(Value::Array(prompts)) => prompts.iter().filter(|prompt| is_prompt(prompt)).count().max(1),
             _ => 1,
         };
@@ -235,8 +235,8 @@ impl GenerateRequest {
         }
     }
 
-    /// If the client has sent `thinking: disabled`, requests the reasoning effort `low` in place of `none`, as vLLM does.
-    /// Call it for a model that cannot turn reasoning off.
+    /// If the client has sent `thinking: disabled`, requests the reasoning effort `low` instead of `none`, as vLLM does. Call
+    /// it for a model that cannot turn reasoning off.
     pub fn replace_disabled_thinking(&mut self) {
         if self.disables_thinking {
             self.fields.insert("reasoning_effort".into(), "low".into());
@@ -244,23 +244,23 @@ impl GenerateRequest {
         }
     }
 
-    /// The largest number of tokens that the client wants in the answer.
+    /// The maximum output tokens that the client requested.
     pub fn max_tokens(&self) -> Option<u64> {
         self.limit_field()?.as_u64()
     }
 
-    /// Removes the limit of the answer's length from the `fields` for an engine. The engine then limits the answer to the
-    /// rest of its context window.
+    /// Removes the output length limit from the `fields` for an engine. The engine then limits the output to its remaining
+    /// context window.
     pub fn remove_max_tokens(fields: &mut Map<String, Value>) {
         fields.retain(|name, _| !LIMIT_FIELDS.contains(&name.as_str()));
     }
 
-    /// Returns the value of the first of the [`LIMIT_FIELDS`] that the request sets.
+    /// Returns the first [`LIMIT_FIELDS`] value that the request sets.
     fn limit_field(&self) -> Option<&Value> {
         LIMIT_FIELDS.iter().filter_map(|name| self.fields.get(*name)).find(|limit| !limit.is_null())
     }
 
-    /// Returns the encoder that writes a streamed answer in the protocol of this request.
+    /// Returns the encoder that writes a streaming response in this request's protocol.
     pub fn encoder(&self) -> Box<dyn EventEncoder> {
         match self.protocol {
             Protocol::Responses => Box::new(responses::ResponsesEncoder::new(self)),
@@ -269,7 +269,7 @@ impl GenerateRequest {
         }
     }
 
-    /// Returns the body of a complete answer in the client's protocol. `engine_body` is the engine's JSON from which the
+    /// Returns the complete response body in the client's protocol. `engine_body` is the engine's JSON from which the
     /// `answer` was read. It is used only for the protocols whose clients receive the engine's JSON.
     pub fn to_body(&self, answer: &Answer, engine_body: Value) -> Value {
         match self.protocol {
@@ -280,40 +280,40 @@ impl GenerateRequest {
     }
 }
 
-/// Whether an element of the field `prompt` is a whole prompt of a batch, and not a token id.
+/// Whether a `prompt` element is a whole prompt in a batch, rather than a token id.
 fn is_prompt(element: &Value) -> bool {
     element.is_string() || element.is_array()
 }
 
-/// Limit of the choices of a request, which is far more than an engine runs at a time.
+/// Maximum choices per request, which is far more than an engine runs concurrently.
 const CHOICES_MAX: u64 = 1 << 16;
 /// The `max_tokens` of a completion that omits the field, in OpenAI's API and in the engines.
 const COMPLETION_TOKENS_DEFAULT: usize = 16;
-/// The names of the limit of an answer's length, in the order of their precedence.
+/// The field names for the output length limit, in precedence order.
 const LIMIT_FIELDS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 
-/// Parameters of a request that its answer contains or depends on.
+/// Request parameters that the response contains or depends on.
 #[derive(Debug, Clone, Default)]
 pub struct ReplyOptions {
     /// Chat completions and completions: whether the last event contains the usage.
     pub includes_usage: bool,
-    /// Responses: the fields of the request that the answer repeats.
+    /// Responses API: the request fields that the response echoes.
     pub repeated: Map<String, Value>,
-    /// Responses: whether the answer can be read and continued by its id.
+    /// Responses API: whether the response can be read and continued by its id.
     pub is_stored: bool,
-    /// Responses: the id of the answer that this request continues.
+    /// Responses API: the id of the response that this request continues.
     pub previous_response: Option<String>,
     /// Responses: the kinds of the offered tools that the model does not receive.
     pub omitted_tools: BTreeSet<&'static str>,
 }
 
-/// Writes the events of one answer.
+/// Encodes one response's events.
 ///
-/// Call [`start`](Self::start) once. For each chunk of the engine, call [`push`](Self::push) with each of its events, and
-/// then [`pass_on`](Self::pass_on). At last, call either [`finish`](Self::finish) or [`fail`](Self::fail). The answer that
-/// is passed contains all events so far.
+/// Call [`start`](Self::start) once. For each engine chunk, call [`push`](Self::push) with each of its events, and then
+/// [`pass_on`](Self::pass_on). Finally, call either [`finish`](Self::finish) or [`fail`](Self::fail). The `answer` argument
+/// contains all events so far.
 pub trait EventEncoder: Send + Sync {
-    /// Returns the events that begin the answer.
+    /// Returns the response's opening events.
     fn start(&mut self, _answer: &Answer) -> Vec<Event> {
         Vec::new()
     }
@@ -321,19 +321,19 @@ pub trait EventEncoder: Send + Sync {
     fn push(&mut self, _event: &OutputEvent, _answer: &Answer) -> Vec<Event> {
         Vec::new()
     }
-    /// Returns the event for a chunk of the engine, if clients of the protocol receive chunks.
+    /// Returns the event for an engine chunk, if the protocol's clients receive chunks.
     fn pass_on(&mut self, _chunk: Value, _answer: &Answer) -> Option<Event> {
         None
     }
-    /// Returns the events that end a complete answer.
+    /// Returns a complete response's closing events.
     fn finish(&mut self, answer: &Answer) -> Vec<Event>;
-    /// Returns the events that end the answer with an error.
+    /// Returns the events that end the response with an error.
     fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event>;
-    /// Returns events that add nothing to the answer, and reset the client's timeout. They may precede the start.
+    /// Returns events that add nothing to the response, and reset the client's timeout. They may precede the start.
     fn ping(&mut self, answer: &Answer) -> Vec<Event>;
 }
 
-/// An error in the answer to a client.
+/// An error that is returned to a client.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -343,7 +343,7 @@ pub struct ApiError {
     pub kind: ErrorKind,
 }
 
-/// The kinds of errors. Each has a status code that makes clients do the right thing: retry or not.
+/// Error kinds. Each has a status code that makes clients do the right thing: retry or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// The request is invalid. Repeating it is useless.
@@ -358,7 +358,7 @@ pub enum ErrorKind {
     NotFound,
     /// The body is too large.
     TooLarge,
-    /// The request has asked for a larger answer than the gateway passes on. Any engine would return such an answer.
+    /// The request asked for a larger response than the gateway forwards. Any engine would return such a response.
     AnswerTooLarge,
     /// The gateway's memory for requests is full. Retry later; another engine would not help.
     MemoryFull,
@@ -369,11 +369,11 @@ pub enum ErrorKind {
     },
     /// No engine accepts requests now. Retry later.
     Overloaded,
-    /// The engine that served the request failed before its answer was complete.
+    /// The engine that served the request failed before its response was complete.
     EngineFailed,
     /// The request has not reached its engine.
     EngineUnreachable,
-    /// The engine has aborted the request, or its connection has ended.
+    /// The engine aborted the request, or its connection closed.
     EngineDisconnected,
     /// The request has failed on several engines, or on all that work. It may be the cause, so it must not be repeated.
     AttemptsExhausted,
@@ -382,7 +382,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// Whether the engines have failed, as opposed to a refusal of the request.
+    /// Whether the engines failed, as opposed to refusing the request.
     pub const fn is_engine_failure(self) -> bool {
         matches!(
             self,
@@ -394,8 +394,8 @@ impl ErrorKind {
         )
     }
 
-    /// Returns the seconds after which a client should repeat the request. `None` if a repetition is useless or harmful,
-    /// which includes failures of engines, because the gateway has made further attempts itself.
+    /// Returns the seconds after which a client should retry. `None` if a retry is useless or harmful, which includes engine
+    /// failures, because the gateway has already retried.
     pub const fn retry_after_s(self) -> Option<u64> {
         match self {
             Self::Overloaded | Self::MemoryFull => Some(1),
@@ -440,7 +440,7 @@ impl ApiError {
         Self { message: message.into(), kind: ErrorKind::InvalidRequest }
     }
 
-    /// The error for an answer that exceeds a `limit`, such as "64 bytes".
+    /// The error for a response that exceeds a `limit`, such as "64 bytes".
     pub(crate) fn answer_too_large(limit: impl std::fmt::Display) -> Self {
         let message = format!(
             "the response has more than {limit}; ask for fewer choices, inputs, tokens or log probabilities"
@@ -448,7 +448,7 @@ impl ApiError {
         Self { message, kind: ErrorKind::AnswerTooLarge }
     }
 
-    /// The error for a field that would change the answer, and that the gateway cannot pass on.
+    /// The error for a field that would change the response, and that the gateway cannot pass on.
     fn unsupported(field: &str, advice: &str) -> Self {
         Self::invalid(format!("`{field}` is not supported: {advice}"))
     }
@@ -516,7 +516,7 @@ pub(crate) fn typed_event(data: &Value) -> Event {
     Event::default().event(data["type"].as_str().unwrap_or_default()).data(data.to_string())
 }
 
-/// Returns the parts of a content that is a string or a list of parts with texts and media.
+/// Parses content that is a string or a list of text and media parts.
 pub(crate) fn parse_parts(content: Value) -> Result<Vec<Part>, ApiError> {
     match content {
         Value::Null => Ok(Vec::new()),
@@ -526,8 +526,8 @@ pub(crate) fn parse_parts(content: Value) -> Result<Vec<Part>, ApiError> {
     }
 }
 
-/// Parses one part of a content, in the form of any protocol. A part of an unknown type becomes a text with its JSON, so that
-/// the model sees it.
+/// Parses one content part, in any protocol's format. A part with an unknown type becomes a text with its JSON, so that the
+/// model sees it.
 fn parse_part(part: Value) -> Result<Part, ApiError> {
     if let Value::String(text) = part {
         return Ok(Part::Text(text));
@@ -598,8 +598,8 @@ fn image_part(url: &str) -> Part {
     Part::Media(json!({ "type": "image_url", "image_url": { "url": url } }))
 }
 
-/// Returns the URL for the `source` of an image in Messages; `None` if it has neither the bytes nor a URL, such as the id of
-/// an uploaded file.
+/// Returns the URL for an image `source` in Messages; `None` if it has neither the bytes nor a URL, such as an uploaded
+/// file's id.
 fn image_url(source: &Value) -> Option<String> {
     if source["type"] == "base64" {
         let media_type = source["media_type"].as_str().unwrap_or_default();

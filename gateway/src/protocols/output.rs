@@ -1,4 +1,4 @@
-//! The answer of a model, as it is read from the JSON of an engine's chat completion.
+//! Model output, as read from an engine's chat completion JSON.
 
 use std::collections::VecDeque;
 
@@ -7,12 +7,12 @@ use serde_json::{Map, Value};
 use super::conversation::{ItemContent, ToolCall};
 use super::{ApiError, ErrorKind, GenerateRequest, new_id, unix_seconds};
 
-/// Limit of the text of an answer, which the gateway keeps until its end. A million tokens have about 5 MB.
+/// Maximum text size per response, which the gateway keeps until the response ends. A million tokens take about 5 MB.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Limit of the calls of an answer that wait for the end of an earlier call.
+/// Maximum tool calls in a response that wait for an earlier call to finish.
 const WAITING_ITEMS_MAX: usize = 1_024;
 
-/// What a model generates, in its order.
+/// A piece of model output, in generation order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OutputEvent {
     /// More of the reasoning.
@@ -21,25 +21,25 @@ pub enum OutputEvent {
     Text(String),
     /// The start of a tool call. Its arguments are empty and follow.
     ToolCall(ToolCall),
-    /// More of the arguments of the last tool call.
+    /// More argument text for the last tool call.
     Arguments(String),
 }
 
 /// Why a model stopped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum StopReason {
-    /// The answer is complete.
+    /// The response is complete.
     #[default]
     EndOfTurn,
-    /// The answer ends with tool calls.
+    /// The response ends with tool calls.
     ToolCalls,
-    /// The answer is incomplete, usually because the limit of tokens is reached.
+    /// The response is incomplete, usually because it reached the token limit.
     Length,
-    /// One of the stop sequences of the request was generated.
+    /// The model generated one of the request's stop sequences.
     StopSequence(String),
 }
 
-/// Tokens of a request.
+/// A request's token counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Length of the whole prompt in tokens, including cached tokens.
@@ -61,14 +61,14 @@ impl Usage {
     }
 }
 
-/// An answer, or the part of it that has arrived.
+/// A model's response, or the part that has arrived so far.
 #[derive(Debug, Clone, Default)]
 pub struct Answer {
-    /// The id of the answer, in the form of the protocol.
+    /// The response id, in the protocol's format.
     pub id: String,
-    /// The name of the model that answers.
+    /// The responding model's name.
     pub model: String,
-    /// The start of the answer, in seconds since 1970.
+    /// When the response started, in seconds since 1970.
     pub created_s: u64,
     /// What the model generated: reasoning, text and tool calls.
     pub items: Vec<AnswerItem>,
@@ -76,11 +76,11 @@ pub struct Answer {
     pub logprobs: Vec<Value>,
     /// Why the model stopped.
     pub stop: StopReason,
-    /// Token counts of the prompt and the answer.
+    /// Prompt and output token counts.
     pub usage: Usage,
 }
 
-/// A part of an answer. Adjacent parts have different kinds, except tool calls.
+/// One part of a response. Adjacent parts have different kinds, except tool calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnswerItem {
     /// Reasoning that precedes a text or a tool call.
@@ -102,13 +102,13 @@ impl From<&AnswerItem> for ItemContent {
 }
 
 impl Answer {
-    /// Returns an answer without items, whose id begins with `prefix`. Clients repeat requests if ids are not unique.
+    /// Returns a response without items, whose id starts with `prefix`. Clients repeat requests if ids are not unique.
     pub fn new(prefix: &str, model: &str) -> Self {
         Self { id: new_id(prefix), model: model.to_owned(), created_s: unix_seconds(), ..Self::default() }
     }
 
-    /// Adds an output event to the answer. The event extends the last item if it continues that item, and otherwise
-    /// begins a new item.
+    /// Adds an output event to the response. The event extends the last item if it continues that item, and otherwise starts
+    /// a new item.
     pub fn push(&mut self, event: &OutputEvent) {
         match (event, self.items.last_mut()) {
             (OutputEvent::Reasoning(more), Some(AnswerItem::Reasoning(text)))
@@ -122,7 +122,7 @@ impl Answer {
         }
     }
 
-    /// The tool calls of the answer.
+    /// The response's tool calls.
     pub fn calls(&self) -> impl Iterator<Item = &ToolCall> {
         self.items.iter().filter_map(|item| match item {
             AnswerItem::ToolCall(call) => Some(call),
@@ -149,10 +149,10 @@ impl Answer {
     }
 }
 
-/// Reads the first choice of a chat completion, from its chunks or from its whole body.
+/// Reads a chat completion's first choice, from its chunks or from its whole body.
 ///
-/// Chunks may interleave text and the arguments of several calls, but Responses and Messages have one open item at a time.
-/// The reader therefore delays what arrives while the arguments of a call are incomplete.
+/// Chunks may interleave text and several calls' arguments, but Responses and Messages have one open item at a time. The
+/// reader therefore delays what arrives while a call's arguments are incomplete.
 #[derive(Default)]
 pub struct OutputReader {
     /// Text that is appended to the id of the first call.
@@ -165,13 +165,13 @@ pub struct OutputReader {
     open_call: Option<IndexedCall>,
     /// The output that has not been passed on yet, in its order.
     waiting: VecDeque<WaitingItem>,
-    /// The engine's index of the call that began last; `None` if the answer has no call.
+    /// The engine's index for the latest call; `None` if the response has no call.
     last_call_index: Option<u64>,
     /// Whether the engine has sent output that fits no item.
     has_lost_output: bool,
     /// Whether the client receives only the items, and not the engine's JSON.
     is_translated: bool,
-    /// The memory that the answer takes so far, which [`ANSWER_BYTES_MAX`] limits.
+    /// The memory that the response uses so far, which [`ANSWER_BYTES_MAX`] limits.
     answer_bytes: usize,
 }
 
@@ -189,7 +189,7 @@ struct IndexedCall {
     call: ToolCall,
 }
 
-/// An element of `tool_calls` in a chunk or a body: the start of a call, or more of its arguments.
+/// A `tool_calls` element in a chunk or a body: the start of a call, or more argument text.
 struct CallPiece {
     index: u64,
     id: Option<String>,
@@ -198,8 +198,8 @@ struct CallPiece {
 }
 
 impl CallPiece {
-    /// Parses an element of `tool_calls`. `last_call_index` is the index of the call that began last. If the element has
-    /// no index, it begins the next call if it has a name, and otherwise continues the last call.
+    /// Parses a `tool_calls` element. `last_call_index` is the latest call's index. If the element has no index, it starts
+    /// the next call if it has a name, and otherwise continues the last call.
     fn read(json: &Value, last_call_index: Option<u64>) -> Self {
         let name = text_of(&json["function"]["name"]);
         let arguments = match &json["function"]["arguments"] {
@@ -216,7 +216,7 @@ impl CallPiece {
         Self { index, id: text_of(&json["id"]), name, arguments }
     }
 
-    /// Whether the piece belongs to an `earlier` call. A name with another id begins a new call, even at the same index.
+    /// Whether the piece belongs to an `earlier` call. A name with another id starts a new call, even at the same index.
     fn continues(&self, earlier: &IndexedCall) -> bool {
         if self.index != earlier.index {
             return false;
@@ -230,11 +230,11 @@ impl CallPiece {
 }
 
 impl OutputReader {
-    /// Returns a reader for the answer to a request.
+    /// Returns a reader for a request's response.
     ///
-    /// `id_suffix` is appended to the id of the first tool call, and carries the order of the session's tools.
-    /// `retained_tokens` is the length of the prefix that the request asks to cache. Its uncached part is reported as
-    /// written to the cache if the engine gives no such count.
+    /// `id_suffix` is appended to the first tool call's id, and carries the session's tool order. `retained_tokens` is the
+    /// length of the prefix that the request asks to cache. Its uncached part is reported as written to the cache if the
+    /// engine gives no such count.
     pub fn new(request: &GenerateRequest, id_suffix: &str, retained_tokens: usize) -> Self {
         let is_translated = request.protocol.is_translated();
         let keeps_logprobs = is_translated && request.fields.contains_key("logprobs");
@@ -247,14 +247,14 @@ impl OutputReader {
         }
     }
 
-    /// Reads a chunk or a whole body of the engine, and returns the output events that are ready for the client. Output
-    /// that arrives while the arguments of a tool call are incomplete is returned by a later call.
+    /// Reads a chunk or a whole body from the engine, and returns the output events that are ready for the client. Output
+    /// that arrives while a tool call's arguments are incomplete is returned by a later call.
     ///
     /// The caller adds the events to the `answer`. This call sets only its stop reason and log probabilities, and writes
     /// the final ids of new tool calls into the `chunk`.
     ///
     /// # Errors
-    /// [`ErrorKind::AnswerTooLarge`], or [`ErrorKind::EngineFailed`] if the answer cannot be translated.
+    /// [`ErrorKind::AnswerTooLarge`], or [`ErrorKind::EngineFailed`] if the response cannot be translated.
     pub fn read(&mut self, chunk: &mut Value, answer: &mut Answer) -> Result<Vec<OutputEvent>, ApiError> {
         let mut events = Vec::new();
         let Some(choice) = first_choice(chunk) else { return Ok(events) };
@@ -279,7 +279,7 @@ impl OutputReader {
 
         let finish_reason = choice.get("finish_reason").and_then(Value::as_str);
         while !self.waiting.is_empty() {
-            // At the end of the answer, no further arguments can complete the open call.
+            // Once the response ends, no more arguments can complete the open call.
             if finish_reason.is_none() && self.awaits_arguments() {
                 break;
             }
@@ -291,7 +291,7 @@ impl OutputReader {
         Ok(events)
     }
 
-    /// Copies the token counts of a chunk or a body to the `answer`, which must have all events so far.
+    /// Copies the token counts from a chunk or a body to the `answer`, which must have all events so far.
     pub fn read_usage(&self, chunk: &Value, answer: &mut Answer) {
         let usage = &chunk["usage"];
         let Some(prompt_tokens) = token_count(&usage["prompt_tokens"]) else { return };
@@ -315,8 +315,8 @@ impl OutputReader {
             reasoning_tokens.unwrap_or_else(|| answer.estimate_reasoning_tokens());
     }
 
-    /// Queues the reasoning, the text and the tool calls in the `delta` of a chunk, or in a whole message. Only further
-    /// arguments of the open call are appended to `events` at once. Content that is no text is recorded as lost output.
+    /// Queues the reasoning, the text and the tool calls in a chunk's `delta`, or in a whole message. Only further arguments
+    /// for the open call are appended to `events` immediately. Non-text content is recorded as lost output.
     fn read_delta(&mut self, delta: &mut Value, events: &mut Vec<OutputEvent>) {
         let is_readable = matches!(delta, Value::Object(_) | Value::Null)
             && matches!(delta["content"], Value::String(_) | Value::Null);
@@ -337,7 +337,7 @@ impl OutputReader {
         }
     }
 
-    /// Appends the `logprobs` of a choice to those of the answer.
+    /// Appends a choice's `logprobs` to the response.
     fn read_logprobs(&mut self, logprobs: &Value, answer: &mut Answer) {
         let Some(tokens) = logprobs["content"].as_array() else { return };
         for token in tokens.iter().filter(|token| token.is_object()) {
@@ -346,7 +346,7 @@ impl OutputReader {
         }
     }
 
-    /// Queues more reasoning for the client, and counts its bytes against the limit of the answer.
+    /// Queues more reasoning for the client, and counts its bytes against the response size limit.
     fn add_reasoning(&mut self, more: String) {
         self.answer_bytes += more.len();
         match self.waiting.back_mut() {
@@ -355,7 +355,7 @@ impl OutputReader {
         }
     }
 
-    /// Queues more text for the client, and counts its bytes against the limit of the answer.
+    /// Queues more text for the client, and counts its bytes against the response size limit.
     fn add_text(&mut self, more: String) {
         self.answer_bytes += more.len();
         match self.waiting.back_mut() {
@@ -364,16 +364,15 @@ impl OutputReader {
         }
     }
 
-    /// Processes one element `json` of the engine's `tool_calls`, which begins a call or has more of a call's arguments.
+    /// Processes `json`, one `tool_calls` element from the engine, which starts a call or continues a call's arguments.
     ///
-    /// Arguments of the call that is being streamed are appended to `events`, and those of a queued call are added to
-    /// that call. A new call is queued. Its final id is written into `json`, because some clients receive the engine's
-    /// JSON.
+    /// Arguments for the call that is being streamed are appended to `events`, and those for a queued call are added to that
+    /// call. A new call is queued. Its final id is written into `json`, because some clients receive the engine's JSON.
     fn add_call_piece(&mut self, json: &mut Value, events: &mut Vec<OutputEvent>) {
         let piece = CallPiece::read(json, self.last_call_index);
         self.answer_bytes += piece.arguments.len();
 
-        // Several calls may have the same index, so the search begins with the latest one.
+        // Several calls may have the same index, so the search starts with the latest one.
         for item in self.waiting.iter_mut().rev() {
             if let WaitingItem::Call(waiting) = item
                 && piece.continues(waiting)
@@ -418,8 +417,8 @@ impl OutputReader {
         !is_complete
     }
 
-    /// Removes the first item from the queue of waiting output, and appends its events to `events`. The previously open
-    /// tool call ends with that. If the item is a call, it becomes the open call.
+    /// Removes the first item from the pending output queue, and appends its events to `events`. That closes the previously
+    /// open tool call. If the item is a call, it becomes the open call.
     fn release_first(&mut self, events: &mut Vec<OutputEvent>) {
         let Some(item) = self.waiting.pop_front() else { return };
         self.open_call = None;
@@ -439,7 +438,7 @@ impl OutputReader {
 
     /// Returns why the model stopped, from the last `choice` and its `finish_reason`.
     fn stop_reason(&self, finish_reason: &str, choice: &Map<String, Value>) -> StopReason {
-        // Besides the limit of tokens, engines also end an answer that repeats itself.
+        // Engines stop a response not only at the token limit, but also when it repeats itself.
         if !matches!(finish_reason, "stop" | "tool_calls" | "function_call") {
             return StopReason::Length;
         }
@@ -461,7 +460,7 @@ fn first_choice(chunk: &mut Value) -> Option<&mut Map<String, Value>> {
     first.as_object_mut()
 }
 
-/// Returns a number of tokens. Counts beyond 32 bits are ignored, because they would overflow the sums of the gateway.
+/// Parses a token count. Counts beyond 32 bits are ignored, because they would overflow the gateway's totals.
 fn token_count(value: &Value) -> Option<usize> {
     let count = u32::try_from(value.as_u64()?).ok()?;
     Some(count as usize)

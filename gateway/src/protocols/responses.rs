@@ -1,4 +1,4 @@
-//! Responses: <https://platform.openai.com/docs/api-reference/responses>.
+//! The Responses API: <https://platform.openai.com/docs/api-reference/responses>.
 
 use std::collections::HashMap;
 
@@ -21,12 +21,12 @@ use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
 };
 
-/// Starts of the types of tools that only OpenAI's servers run, and that Codex offers in every request. They are left out,
-/// and a header of the response names them. Other such tools are refused.
+/// Type prefixes for tools that only OpenAI's servers run, and that Codex offers in every request. They are left out, and a
+/// response header names them. Other such tools are refused.
 const OMITTED_TOOLS: [&str; 3] = ["web_search", "tool_search", "image_generation"];
 
-/// Returns the parameters of a request that a response has to echo, such as `temperature` and `tools`. Parameters that
-/// the client has omitted get the defaults that the schema of Open Responses requires.
+/// Returns the request parameters that a response has to echo, such as `temperature` and `tools`. Parameters that the client
+/// has omitted get the defaults that the Open Responses schema requires.
 pub(super) fn repeated_fields(request: &Value) -> Map<String, Value> {
     let mut repeated = json!({
         "background": false, "frequency_penalty": 0.0, "instructions": null, "max_output_tokens": null,
@@ -58,7 +58,7 @@ pub(super) fn repeated_fields(request: &Value) -> Map<String, Value> {
     repeated
 }
 
-/// Appends the fields of `defaults` that an object lacks. Other values stay unchanged.
+/// Appends the `defaults` fields that an object is missing. Other values stay unchanged.
 fn add_defaults(object: &mut Value, defaults: Value) {
     let Value::Object(fields) = object else { return };
     let Value::Object(defaults) = defaults else { return };
@@ -67,8 +67,8 @@ fn add_defaults(object: &mut Value, defaults: Value) {
     }
 }
 
-/// Translates a request of OpenAI's Responses API to the form of chat completions: moves its conversation and its options
-/// from `fields` into the `request`. Fields that need no translation stay in `fields`.
+/// Translates an OpenAI Responses API request to chat completions format: moves its conversation and its options from
+/// `fields` into the `request`. Fields that need no translation stay in `fields`.
 pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
     for tool in fields.list("tools")? {
         read_tool(tool, None, &mut request.conversation.tools, &mut request.reply)?;
@@ -116,7 +116,7 @@ fn read_input(input: Option<Value>, request: &mut GenerateRequest) -> Result<(),
     Ok(())
 }
 
-/// Translates the field `text`, with the format and the verbosity of the answer, to fields of the `engine`.
+/// Translates the `text` field, which has the response format and verbosity, to `engine` fields.
 fn read_text_options(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
     let mut text = Fields::new(fields.take("text").unwrap_or(json!({})), "`text`")?;
     if let Some(format) = text.take("format")
@@ -136,7 +136,7 @@ fn read_reasoning_options(fields: &mut Fields, engine: &mut Map<String, Value>) 
     if let Some(effort) = reasoning.take("effort") {
         engine.insert("reasoning_effort".into(), effort);
     }
-    // The template of the model decides which earlier reasoning the model sees, which the defaults of both fields allow.
+    // The model's template decides which earlier reasoning the model sees, which both fields' defaults allow.
     for (name, default) in [("context", "auto"), ("mode", "standard")] {
         if let Some(value) = reasoning.take(name)
             && value != default
@@ -166,8 +166,8 @@ fn is_unfinished_text(item: &Value) -> bool {
     is_text && (item["status"] == "in_progress" || item["status"] == "incomplete")
 }
 
-/// Appends the `items` of the field `input` to the conversation, and their cache markers to the `hints`. An item of the
-/// type `additional_tools` adds tools instead, or replaces tools of the same name.
+/// Appends the `items` from the `input` field to the conversation, and their cache markers to the `hints`. An
+/// `additional_tools` item adds tools instead, or replaces tools with the same name.
 fn read_items(
     items: Vec<Value>,
     conversation: &mut Conversation,
@@ -217,7 +217,7 @@ fn merge_definitions(tools: &mut Vec<ToolDefinition>) {
     }
 }
 
-/// Returns the format of the text in the form of chat completions, which nest the schema.
+/// Converts the text format to the chat completions form, which nests the schema.
 fn response_format(format: Value) -> Result<Value, ApiError> {
     let mut format = Fields::new(format, "`text.format`")?;
     let kind: String = format.required("type")?;
@@ -227,8 +227,8 @@ fn response_format(format: Value) -> Result<Value, ApiError> {
     Ok(json!({ "type": kind }))
 }
 
-/// Parses the definition of a `tool` and appends it to `tools`. A definition of the type `namespace` adds each tool in
-/// it, with `namespace` set to its name. The tools in [`OMITTED_TOOLS`] are only noted in the `reply`.
+/// Parses a `tool` definition and appends it to `tools`. A `namespace` definition adds each tool in it, with `namespace` set
+/// to its name. The tools in [`OMITTED_TOOLS`] are only noted in the `reply`.
 fn read_tool(
     mut tool: Value,
     namespace: Option<&str>,
@@ -258,7 +258,7 @@ fn read_tool(
     Ok(())
 }
 
-/// Returns the content of an item of `input`; `None` if the prompt leaves the item out.
+/// Returns an `input` item's content; `None` if the prompt omits the item.
 fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
     let mut item = Fields::new(item, "an item of `input`")?;
     let content = match item.kind().unwrap_or("message") {
@@ -304,7 +304,7 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
     Ok(Some(content))
 }
 
-/// Whether an item of an unknown `kind` has input for the model, as a message or a part of one does. The calls of tools that
+/// Whether an item of an unknown `kind` has input for the model, as a message or a message part does. Calls to tools that
 /// OpenAI's servers run, and their results, do not count.
 fn has_input(kind: &str, item: &Value) -> bool {
     if kind.ends_with("_call") || kind.ends_with("_output") {
@@ -313,7 +313,7 @@ fn has_input(kind: &str, item: &Value) -> bool {
     is_media(item) || ["role", "content", "text"].into_iter().any(|name| !item[name].is_null())
 }
 
-/// Returns the content of an item of the type `message`.
+/// Returns a `message` item's content.
 fn parse_message(mut item: Fields) -> Result<ItemContent, ApiError> {
     let parts = parse_parts(item.take("content").unwrap_or_default())?;
     match item.required("role")? {
@@ -326,7 +326,7 @@ fn parse_message(mut item: Fields) -> Result<ItemContent, ApiError> {
     }
 }
 
-/// Takes the id that links a call and its output. The items of a local shell may have an `id` instead of a `call_id`.
+/// Takes the id that links a call and its output. Local shell items may have an `id` instead of a `call_id`.
 fn take_call_id(item: &mut Fields) -> Result<String, ApiError> {
     let call_id = item.optional("call_id")?;
     let id = item.optional("id")?;
@@ -355,7 +355,7 @@ fn parse_reasoning(mut item: Fields) -> Option<String> {
     if let Some(encrypted) = item.encrypted_content
         && !encrypted.is_empty()
     {
-        // In answers of this gateway, the field is the text in Base64 after a prefix.
+        // In this gateway's responses, the field is a prefix followed by the Base64-encoded text.
         let encoded = encrypted.strip_prefix(REASONING_PREFIX)?;
         let bytes = BASE64.decode(encoded).ok()?;
         return String::from_utf8(bytes).ok();
@@ -368,7 +368,7 @@ fn parse_reasoning(mut item: Fields) -> Option<String> {
     Some(texts.join("\n"))
 }
 
-/// Start of `encrypted_content` in answers of this gateway.
+/// The `encrypted_content` prefix in this gateway's responses.
 const REASONING_PREFIX: &str = "hearth.";
 
 /// Returns the JSON of a response that is in progress and has no output yet. It is built by hand, because the library's
@@ -385,7 +385,7 @@ fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
     response
 }
 
-/// Returns the body of a complete answer.
+/// Returns the complete response body.
 pub(super) fn to_body(answer: &Answer, reply: &ReplyOptions, tools: &Conversation) -> Value {
     let mut response = empty_response(answer, reply);
     response["output"] = (0..answer.items.len()).map(|index| item_to_json(answer, index, tools)).collect();
@@ -413,8 +413,8 @@ fn to_usage(usage: Usage) -> api::ResponseUsage {
     }
 }
 
-/// Returns the id of the answer's output item at `index`. The id is derived from the answer's id, so that it is the same
-/// in all events. Its prefix shows the kind of the item.
+/// Returns the id for the output item at `index`. The id is derived from the response id, so that it is the same in all
+/// events. Its prefix shows the item's kind.
 fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
     let prefix = match &answer.items[index] {
         AnswerItem::Reasoning(_) => "rs",
@@ -427,8 +427,8 @@ fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
     format!("{prefix}_{}{index}", answer.id.trim_start_matches("resp_"))
 }
 
-/// Returns the JSON of the answer's output item at `index`, as a finished item. The first text item carries the log
-/// probabilities of all tokens so far.
+/// Returns the JSON for the output item at `index`, as a finished item. The first text item carries the log probabilities for
+/// all tokens so far.
 fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
     let mut item = json!(to_item(answer, index, tools));
     let first_text_index = answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_)));
@@ -438,7 +438,7 @@ fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
     item
 }
 
-/// Converts the item of an answer at `index` to the library's type, as an item that has ended.
+/// Converts the response item at `index` to the library's type, as a finished item.
 fn to_item(answer: &Answer, index: usize, tools: &Conversation) -> OutputItem {
     let id = item_id(answer, index, tools);
     let is_cut = answer.stop == StopReason::Length && index + 1 == answer.items.len();
@@ -502,11 +502,11 @@ pub(super) struct ResponsesEncoder {
     tools: Conversation,
     /// The `sequence_number` of the next event.
     next_number: u64,
-    /// Number of output items that have begun. The last one is open.
+    /// Number of output items that have started. The last one is open.
     item_count: usize,
     /// The id of the open item; `None` for a call with free text, which is sent when it is complete.
     streamed_id: Option<String>,
-    /// Number of the answer's log probabilities that were sent.
+    /// Number of log probabilities that were already sent.
     sent_logprob_count: usize,
 }
 
@@ -533,8 +533,8 @@ impl ResponsesEncoder {
         encoded
     }
 
-    /// Returns the events that begin the next output item of the `answer`, and makes that item the open one. The events
-    /// show the item without content, which follows in deltas.
+    /// Returns the events that start the next output item in the `answer`, and makes that item the open one. The events show
+    /// the item without content, which follows in deltas.
     fn open(&mut self, answer: &Answer) -> Vec<Value> {
         let index = self.item_count;
         self.item_count += 1;
@@ -542,7 +542,7 @@ impl ResponsesEncoder {
         let output_index = to_u32(index);
         self.streamed_id = Some(item_id.clone());
 
-        // `to_item` returns an item that has ended, with the content so far. That content follows as a delta.
+        // `to_item` returns a finished item, with the content so far. That content follows as a delta.
         let mut item = to_item(answer, index, &self.tools);
         let mut empty_part = None;
         match &mut item {
@@ -569,7 +569,7 @@ impl ResponsesEncoder {
         events
     }
 
-    /// Returns the events that end the open output item and repeat its complete content; none if no item has begun.
+    /// Returns the events that close the open output item and repeat its complete content; none if no item has started.
     fn close(&self, answer: &Answer) -> Vec<Value> {
         let Some(index) = self.item_count.checked_sub(1) else { return Vec::new() };
         let item_id = item_id(answer, index, &self.tools);
@@ -578,8 +578,8 @@ impl ResponsesEncoder {
         let part = &item["content"][0];
         let part_done = part_event("done", &item_id, output_index, part);
 
-        // Text and reasoning come from the answer's own item. A tool call comes from the converted item, because only
-        // that shows whether the call has free text or JSON arguments.
+        // Text and reasoning come from the item in `answer`. A tool call comes from the converted item, because only that
+        // shows whether the call has free text or JSON arguments.
         let mut events = match (answer.items[index].clone(), to_item(answer, index, &self.tools)) {
             (AnswerItem::Text(text), _) => {
                 let mut done = event!(ResponseOutputTextDone, ResponseTextDoneEvent:
@@ -611,8 +611,8 @@ impl ResponsesEncoder {
         events
     }
 
-    /// Converts an output `event` of the model to the delta event for the open item. Returns `None` for the start of a
-    /// tool call, which has no content, and for a call with free text, which is sent only when it is complete.
+    /// Converts a model output `event` to the delta event for the open item. Returns `None` for the start of a tool call,
+    /// which has no content, and for a call with free text, which is sent only when it is complete.
     fn delta(&self, event: &OutputEvent) -> Option<Value> {
         let item_id = self.streamed_id.clone()?;
         let output_index = to_u32(self.item_count - 1);
@@ -650,7 +650,7 @@ impl EventEncoder for ResponsesEncoder {
     fn start(&mut self, answer: &Answer) -> Vec<Event> {
         let response = empty_response(answer, &self.reply);
         let mut events = Vec::new();
-        // A ping may have begun the answer.
+        // A ping may have started the response.
         if self.next_number == 0 {
             events.push(response_event("created", &response));
         }
@@ -660,7 +660,7 @@ impl EventEncoder for ResponsesEncoder {
 
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
         let mut events = Vec::new();
-        // The event belongs to the last item, which may begin with it.
+        // The event belongs to the last item, which may start with it.
         if answer.items.len() > self.item_count {
             events = self.close(answer);
             events.extend(self.open(answer));
@@ -699,8 +699,8 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(vec![response_event("failed", &response)])
     }
 
-    /// Returns events that keep the stream alive without changing the answer. Before the first output, they repeat the
-    /// state of the response, and later they are an empty delta. A comment line would not reset the timeout of Codex.
+    /// Returns events that keep the stream alive without changing the output. Before the first output, they repeat the
+    /// response state, and later they are an empty delta. A comment line would not reset Codex's timeout.
     fn ping(&mut self, answer: &Answer) -> Vec<Event> {
         let empty_event = match answer.items.last() {
             None => return self.start(answer),

@@ -1,7 +1,7 @@
-//! The arguments of tool calls, as the model generated them.
+//! Tool call arguments, as the model generated them.
 //!
-//! Some clients parse arguments and serialise them again for the next request. A different order of the fields or another
-//! form of a number would change the prompt from there on.
+//! Some clients parse arguments and serialise them again for the next request. A different field order or number format would
+//! change the prompt from there on.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::memory::{PromptCache, Provenance, SharedErasureRules};
 use crate::protocols::conversation::{Conversation, ItemContent, ToolCall};
 use crate::protocols::{JSON_VALUES_MAX, parse_bounded};
 
-/// The arguments of the latest calls, by the id of the call.
+/// The latest tool calls' arguments, by call id.
 pub struct GeneratedCalls {
     arguments: PromptCache<String, Arc<str>>,
 }
@@ -38,9 +38,8 @@ impl GeneratedCalls {
         self.arguments.erase_revoked()
     }
 
-    /// Replaces the arguments of each tool call in a conversation by the exact text that the model generated, so that the
-    /// prompt matches the cached blocks. A call stays unchanged if it is unknown, or if the client has changed the JSON
-    /// value.
+    /// Replaces each tool call's arguments in a conversation with the exact text that the model generated, so that the prompt
+    /// matches the cached blocks. A call stays unchanged if it is unknown, or if the client has changed the JSON value.
     pub fn restore(&self, conversation: &mut Conversation) {
         for item in &mut conversation.items {
             let ItemContent::ToolCall(call) = &mut item.content else { continue };

@@ -1,4 +1,4 @@
-//! Sessions: what must not change between the requests of a conversation, so that its prompts keep a common prefix.
+//! Sessions: what must not change between a conversation's requests, so that its prompts keep a common prefix.
 
 mod arguments;
 mod prefix;
@@ -26,21 +26,21 @@ use tool_order::ToolOrder;
 
 /// Memory of a session without its tools and prompts.
 const SESSION_BYTES: usize = 1_024;
-/// Memory of the entry that records the session of a response.
+/// Memory for the entry that records a response's session.
 const RESPONSE_BYTES: u64 = 300;
 /// These entries get the memory for sessions divided by this.
 const RESPONSES_DIVISOR: u64 = 8;
-/// Time without a request after which a session is removed to free its memory. A later request with its name begins a new
+/// Time without a request after which a session is removed to free its memory. A later request with its name starts a new
 /// session.
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
-/// Length of the start of a plain prompt that names its session.
+/// Leading bytes of a plain prompt that determine its session name.
 const NAMING_BYTES: usize = 1_024;
 
 /// The sessions of a tenant.
 pub struct Sessions {
     /// The sessions by name.
     sessions: Cache<String, SessionEntry>,
-    /// The names of sessions that clients have not named, by the ids of their stored responses.
+    /// Session names for sessions that clients have not named, by stored response id.
     responses: Cache<String, String>,
 }
 
@@ -63,8 +63,8 @@ struct Session {
     findings: SessionFindings,
 }
 
-/// What the gateway has learned about a session from the answers of engines. It is not kept for a whole model, because one
-/// tenant could then cause it for all others (INV-TENANT).
+/// What the gateway has learned about a session from engine responses. Findings are not kept per model, because one tenant
+/// could then trigger them for all others (INV-TENANT).
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SessionFindings {
     /// The first source of predictions that has not been wrong.
@@ -75,7 +75,7 @@ pub struct SessionFindings {
     pub refuses_effort_none: bool,
 }
 
-/// The origin of the tokens that the gateway expects for a prompt, from the fastest one to the least precise.
+/// The source of a prompt's predicted tokens. The variants are ordered from the fastest to the least precise.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PromptSource {
     /// The gateway's copy of the model's files.
@@ -83,28 +83,28 @@ pub enum PromptSource {
     Files,
     /// The engine's `/tokenize`.
     Engine,
-    /// The bytes of the request, of which four stand for a token.
+    /// An estimate from the request size, at four bytes per token.
     Estimate,
 }
 
-/// The state of a session as one of its requests uses it.
+/// A session's state, as seen by one request.
 pub struct SessionTurn {
     session: SharedSession,
-    /// The text that carries the order of tools in the id of the next call.
+    /// The suffix that carries the tool order in the next tool call id.
     pub id_suffix: String,
-    /// A digest of the tools, and one of each item of the conversation.
+    /// One digest for the tools, and one for each conversation item.
     pub digests: Vec<u64>,
     /// The relation of the prompt to earlier ones.
     pub origin: PromptOrigin,
-    /// Number of first items that other conversations have too: the instructions, and the conversation of the parent or the
-    /// one that an auxiliary request asks about.
+    /// Number of leading items that other conversations have too: the instructions, and the parent's conversation or the one
+    /// that an auxiliary request asks about.
     pub shared_items: usize,
     /// Whether it is an auxiliary request about a conversation that this gateway has not served. Any of its blocks may then
     /// belong to that conversation.
     pub asks_about_unknown: bool,
     /// Earlier prompts of the session that no request will continue.
     pub ended: Vec<Uuid>,
-    /// Cancelled when the next turn of the conversation begins, which ends the preparations for that turn.
+    /// Cancelled when the conversation's next turn starts, which stops the preparations for that turn.
     pub next_turn: CancellationToken,
 }
 
@@ -139,7 +139,7 @@ impl Sessions {
         self.responses.get(previous)
     }
 
-    /// Records the session of the response with an id, for [`continued_by`](Self::continued_by).
+    /// Records the session for a response id, for [`continued_by`](Self::continued_by).
     pub fn record_response(&self, request: &GenerateRequest, id: &str, session: &str) {
         if request.reply.is_stored && request.hints.session.is_none() {
             self.responses.insert(id.to_owned(), session.to_owned());
@@ -147,10 +147,10 @@ impl Sessions {
     }
 
     /// Records a request in the session `name`, which is created if it is new. Returns how the prompt relates to the
-    /// session's earlier prompts, and how many of its first items other conversations share. `parent` is the session that
-    /// has started this one as a subagent.
+    /// session's earlier prompts, and how many leading items other conversations share. `parent` is the session that has
+    /// started this one as a subagent.
     ///
-    /// With `orders_tools`, the tools in the `request` are sorted into the order of the session's earlier requests, so
+    /// With `orders_tools`, the tools in the `request` are sorted into the order that the session's earlier requests used, so
     /// that the prompt keeps its prefix.
     pub fn begin_turn(
         &self,
@@ -227,15 +227,15 @@ impl Sessions {
     }
 }
 
-/// Returns how many first items of a conversation other conversations use too, so that their blocks must not be demoted.
-/// The instructions are always shared. `common_items` is the number of first items that equal a prompt of another
-/// conversation.
+/// Returns how many leading items in a conversation other conversations use too, so that their blocks must not be demoted.
+/// The instructions are always shared. `common_items` is the number of leading items that match another conversation's
+/// prompt.
 fn count_shared_items(conversation: &Conversation, common_items: usize) -> usize {
     let instruction_count = conversation.count_instructions();
     if common_items == 0 {
         return instruction_count;
     }
-    // The other conversation continues with the model's answer to its prompt, so the items of that answer are shared too.
+    // The other conversation continues with the model's response to its prompt, so that response's items are shared too.
     let later_items = &conversation.items[common_items..];
     let answer_items = later_items.iter().take_while(|item| item.content.is_generated()).count();
     instruction_count.max(common_items + answer_items)
@@ -266,15 +266,15 @@ impl SessionTurn {
     }
 }
 
-/// Returns the name of the session of a request. If the client sends no name, the name is a digest of the start of the
-/// prompt, which is equal in all requests of a conversation.
+/// Returns a request's session name. If the client sends no name, the name is a digest of the prompt's start, which is the
+/// same for all requests in a conversation.
 pub fn session_name(request: &GenerateRequest) -> String {
     if let Some(name) = &request.hints.session {
         return name.clone();
     }
 
     let mut hasher = blake3::Hasher::new();
-    // All turns of a conversation are equal up to the first message of the user.
+    // All turns in a conversation are identical up to the first user message.
     for item in &request.conversation.items {
         hasher.update(format!("{:?}", item.content).as_bytes());
         if let ItemContent::User(_) = item.content {
@@ -291,9 +291,9 @@ pub fn session_name(request: &GenerateRequest) -> String {
     hasher.finalize().to_hex()[..32].to_owned()
 }
 
-/// Removes Claude Code's billing line ([`ATTRIBUTION`]) from the system messages. The line differs between sessions,
-/// which could otherwise share no blocks after it. A message that has only this line is removed entirely. The cache
-/// markers of the request stay with the content that they mark.
+/// Removes Claude Code's billing line ([`ATTRIBUTION`]) from the system messages. The line differs between sessions, which
+/// could otherwise share no blocks after it. A message that has only this line is removed entirely. The request's cache
+/// markers stay with the content that they mark.
 pub fn remove_attribution(request: &mut GenerateRequest) {
     let mut removed = RemovedContent::default();
     let mut kept_items = Vec::with_capacity(request.conversation.items.len());
@@ -330,7 +330,7 @@ struct RemovedContent {
 }
 
 impl RemovedContent {
-    /// Returns where a prefix ends now that ended at `position` before the removal.
+    /// Maps a prefix's end `position` before the removal to its position afterwards.
     fn adjust(&self, position: MarkerPosition) -> MarkerPosition {
         let MarkerPosition::Items { mut item_count, mut part_count } = position else { return position };
         let Some(last_index) = item_count.checked_sub(1) else { return position };
@@ -359,7 +359,7 @@ fn without_attribution(part: Part) -> Option<Part> {
     }
 }
 
-/// Returns the text that follows Claude Code's billing line; `None` if `text` does not begin with that line.
+/// Returns the text that follows Claude Code's billing line; `None` if `text` does not start with that line.
 fn after_attribution(text: &str) -> Option<&str> {
     let rest = text.trim_start().strip_prefix(ATTRIBUTION)?;
     let line = rest.split('\n').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Finds the message that changed the prefix of a prompt.
+//! Prefix change detection: finds the message that changed a prompt's prefix.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,11 +11,11 @@ use uuid::Uuid;
 
 use crate::protocols::conversation::Conversation;
 
-/// Number of recent conversations of a session with which a prompt is compared. One is too few, because clients send
+/// Number of recent conversations in a session with which a prompt is compared. One is too few, because clients send
 /// unrelated requests in between, such as for a title.
 const CONVERSATIONS_MAX: usize = 4;
 
-/// The latest prompts of a session, as the digests of their items.
+/// A session's latest prompts, as item digests.
 #[derive(Default)]
 pub(super) struct PromptHistory {
     /// From the latest prompt to the oldest.
@@ -35,11 +35,11 @@ struct RecordedPrompt {
 struct Similarity {
     /// Number of the earlier prompt's digests that the new prompt has at any position.
     common_count: usize,
-    /// Whether the new prompt begins with the earlier one.
+    /// Whether the new prompt starts with the earlier one.
     is_continuation: bool,
 }
 
-/// How the prompt of a request relates to earlier ones of its session.
+/// How a request's prompt relates to earlier prompts in its session.
 #[derive(Debug, Clone, Copy)]
 pub struct PromptOrigin {
     /// The id by which hints for the engine refer to this prompt.
@@ -48,8 +48,7 @@ pub struct PromptOrigin {
     pub previous: Option<Uuid>,
     /// What differs from the most similar prompt.
     pub changed: Option<ChangedPart>,
-    /// Number of items at the start of the prompt that other conversations use too, if that is known from the previous
-    /// prompt.
+    /// Number of leading prompt items that other conversations use too, if that is known from the previous prompt.
     pub shared_items: Option<usize>,
 }
 
@@ -99,8 +98,8 @@ impl fmt::Display for ChangedPart {
 }
 
 impl PromptHistory {
-    /// Adds the prompt of a `conversation` to the history, and returns whether it continues an earlier prompt or which
-    /// part has changed. `digests` is the result of [`digests`] for the conversation.
+    /// Adds the `conversation` prompt to the history, and returns whether it continues an earlier prompt or which part has
+    /// changed. `digests` is the result of [`digests`] for the conversation.
     ///
     /// The new prompt replaces the most similar earlier one. If there is none and the history is full, the oldest prompt
     /// is dropped.
@@ -161,8 +160,8 @@ impl PromptHistory {
         most_digests.saturating_sub(1)
     }
 
-    /// Returns the token that is cancelled at the next turn of the conversation with these `digests`. The token of a
-    /// conversation that is not recorded is never cancelled.
+    /// Returns the token that is cancelled when the conversation with these `digests` starts its next turn. An unrecorded
+    /// conversation's token is never cancelled.
     pub(super) fn next_turn_of(&self, digests: &[u64]) -> CancellationToken {
         let recorded = self.prompts.iter().find(|earlier| digests.starts_with(&earlier.digests));
         recorded.map(|earlier| earlier.next_turn.clone()).unwrap_or_default()
@@ -194,8 +193,8 @@ impl PromptHistory {
 
 /// Compares a new prompt with an `earlier` one; `None` if they are unrelated. `digest_set` contains the new `digests`.
 ///
-/// The new prompt must contain at least half of the earlier prompt's parts. If it is shorter, it must also contain the last of
-/// them. Otherwise the client has started over on purpose, for example with a summary.
+/// The new prompt must contain at least half the earlier prompt's parts. If it is shorter, it must also contain the last one.
+/// Otherwise the client has started over on purpose, for example with a summary.
 fn similarity(earlier: &[u64], digests: &[u64], digest_set: &FxHashSet<&u64>) -> Option<Similarity> {
     let common_count = earlier.iter().filter(|digest| digest_set.contains(digest)).count();
     if 2 * common_count < earlier.len() {
@@ -207,8 +206,8 @@ fn similarity(earlier: &[u64], digests: &[u64], digest_set: &FxHashSet<&u64>) ->
     Some(Similarity { common_count, is_continuation: digests.starts_with(earlier) })
 }
 
-/// Names the part of a `conversation` that differs from the previous prompt. `position` is the index of the first
-/// differing digest, and `previous_count` is the number of digests of the previous prompt.
+/// Names the part of a `conversation` that differs from the previous prompt. `position` is the first differing digest's
+/// index, and `previous_count` is the previous prompt's digest count.
 fn changed_part(conversation: &Conversation, position: usize, previous_count: usize) -> ChangedPart {
     // The first digest is that of the tools.
     if position == 0 {
@@ -223,8 +222,8 @@ fn changed_part(conversation: &Conversation, position: usize, previous_count: us
     }
 }
 
-/// Returns the digests by which prompts are compared: first one digest of all tools, and then one for each item of the
-/// conversation.
+/// Returns the digests by which prompts are compared: first one digest for all tools, and then one for each conversation
+/// item.
 pub(super) fn digests(conversation: &Conversation) -> Vec<u64> {
     // A weak hash is enough: a client that constructs a collision only hides a change in its own session.
     let mut tools_hasher = FxHasher::default();
@@ -239,7 +238,7 @@ pub(super) fn digests(conversation: &Conversation) -> Vec<u64> {
     std::iter::once(tools_hasher.finish()).chain(item_digests).collect()
 }
 
-/// Hashes a value with the order of its keys. Templates show that order, but the hash of a [`Value`] ignores it.
+/// Hashes a value including its key order. Templates show that order, but a [`Value`]'s hash ignores it.
 fn hash_in_order(value: &Value, hasher: &mut FxHasher) {
     match value {
         Value::Object(fields) => {

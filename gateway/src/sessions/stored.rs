@@ -1,4 +1,4 @@
-//! The answers of Responses that clients read, continue or refer to by their ids.
+//! Stored Responses API responses, which clients read, continue or reference by id.
 
 use std::sync::Arc;
 
@@ -8,20 +8,20 @@ use crate::memory::{CachedPrompt, PromptCache, Provenance, SharedErasureRules};
 use crate::protocols::conversation::{Item, ItemContent, Part};
 use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, StopReason};
 
-/// Limit of the memory of the items to which one request refers.
+/// Maximum memory for the items that one request references.
 const REFERRED_BYTES_MAX: usize = 64 << 20;
 
-/// The latest answers of a tenant.
+/// A tenant's latest responses.
 pub struct StoredResponses {
     responses: PromptCache<String, Arc<StoredResponse>>,
-    /// The output items by their ids. They outlive their responses, which are a hundred times larger: a client that refers
-    /// to items needs those of all its earlier turns.
+    /// The output items by their ids. They outlive their responses, which are a hundred times larger: a client that refers to
+    /// items needs the items from all its earlier turns.
     items: PromptCache<String, Arc<Value>>,
 }
 
 struct StoredResponse {
     body: Value,
-    /// The conversation that ends with the answer, without instructions and tools.
+    /// The conversation that ends with the response, without instructions and tools.
     conversation: Vec<Item>,
 }
 
@@ -38,8 +38,7 @@ impl StoredResponses {
         }
     }
 
-    /// Returns the memory of the stored response and the stored items that the body of a request refers to. The request
-    /// gets a copy of them.
+    /// Returns the memory used by the stored response and items that a request body references. The request gets a copy.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: an item is not stored, so the client has to send the item itself.
@@ -67,8 +66,8 @@ impl StoredResponses {
         self.responses.get(id).ok_or_else(|| not_stored("response", id))
     }
 
-    /// Continues the stored response `id`: inserts its conversation, including its answer, before the input of the
-    /// `request`. The request's cache markers are moved accordingly, and its `provenance` includes that of the response.
+    /// Continues the stored response `id`: inserts its conversation, including its output, before the `request` input. The
+    /// request's cache markers are moved accordingly, and its `provenance` is extended with the response's.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: the response is not stored, so the client has to send the whole conversation.
@@ -89,8 +88,9 @@ impl StoredResponses {
         Ok(())
     }
 
-    /// Replaces each `item_reference` in the `input` of a request body by the stored output item with that id. The request's
-    /// `provenance` includes that of the items. Call [`referred_bytes`](Self::referred_bytes) first, which limits their size.
+    /// Replaces each `item_reference` in a request body's `input` with the stored output item with that id. The request's
+    /// `provenance` is extended with the items' provenance. Call [`referred_bytes`](Self::referred_bytes) first, which limits
+    /// their size.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: an item is not stored, so the client has to send the item itself.
@@ -105,11 +105,10 @@ impl StoredResponses {
         Ok(())
     }
 
-    /// Stores a complete answer, so that later requests can read it, refer to its output items, or continue it. The
-    /// stored conversation has the input of the `request` and the answer, but neither the field `instructions` nor the
-    /// tools.
+    /// Stores a complete response, so that later requests can read it, refer to its output items, or continue it. The stored
+    /// conversation has the `request` input and the output, but neither the `instructions` field nor the tools.
     pub fn store(&self, answer: &Answer, request: &GenerateRequest, provenance: &Provenance) {
-        // Only answers of the Responses API are stored. Their body does not use the engine's JSON, so null stands for it.
+        // Only Responses API responses are stored. Their body does not use the engine's JSON, so null stands for it.
         let body = request.to_body(answer, Value::Null);
         for (id, item) in output_items(&body) {
             self.items.insert(id.to_owned(), Arc::new(item.clone()), provenance);
@@ -129,7 +128,7 @@ impl StoredResponses {
         self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }), provenance);
     }
 
-    /// Returns the body of an answer.
+    /// Returns a stored response's body.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]
@@ -137,7 +136,7 @@ impl StoredResponses {
         Ok(self.find(id)?.value.body.clone())
     }
 
-    /// Removes an answer and its items.
+    /// Removes a response and its items.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]
@@ -157,7 +156,7 @@ impl StoredResponses {
 
 /// Whether an item of the input stands for a stored item.
 fn is_reference(item: &Value) -> bool {
-    // The type of a reference is optional. So is that of a message, but a message has a role.
+    // A reference's type is optional. So is a message's, but a message has a role.
     if item["type"].is_null() { item["role"].is_null() } else { item["type"] == "item_reference" }
 }
 
@@ -198,7 +197,7 @@ fn part_bytes(part: &Part) -> usize {
     }
 }
 
-/// Estimates the memory of a JSON value. The parser of requests limits the depth of the recursion.
+/// Estimates a JSON value's memory. The request parser limits the recursion depth.
 fn value_bytes(value: &Value) -> usize {
     let content = match value {
         Value::String(text) => text.len(),

@@ -1,7 +1,7 @@
-//! The first order of a session's tools. They precede all messages, so another order changes the whole prompt.
+//! A session's original tool order. Tools precede all messages, so a different order changes the whole prompt.
 //!
-//! Once a client has changed the order, the id of the next tool call carries the first order to other gateways. Ids are the
-//! only opaque values that clients of all protocols send back. A client that forges one only changes its own prompt.
+//! Once a client has changed the order, the next tool call id carries the original order to other gateways. Ids are the only
+//! opaque values that clients in every protocol send back. A client that forges one only changes its own prompt.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -13,12 +13,12 @@ use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX, ToolD
 
 /// Limit of the tools whose order fits into an id. Clients use ids as file names, which have at most 255 bytes.
 const ENCODED_TOOLS_MAX: usize = 128;
-/// Length of the checksum of the names, which shows for which set of tools an order was encoded.
+/// Length of the tool name checksum, which identifies the tool set for which an order was encoded.
 const CHECKSUM_BYTES: usize = 3;
 /// Separates the engine's id of a call from the encoded order.
 const SEPARATOR: &str = "_hearth_";
 
-/// The position of each tool, by the digest of its name. Digests bound the memory, because names can have any size.
+/// Each tool's position, by name digest. Digests bound the memory, because names can have any size.
 #[derive(Default)]
 pub(super) struct ToolOrder {
     positions: HashMap<u64, usize>,
@@ -26,12 +26,11 @@ pub(super) struct ToolOrder {
 }
 
 impl ToolOrder {
-    /// Sorts the tools of a conversation into the order in which the session first had them, so that its prompts keep
-    /// their prefix. New tools come last. Also removes the suffixes that gateways have appended to the ids of earlier
-    /// tool calls.
+    /// Sorts a conversation's tools into the order in which the session first had them, so that its prompts keep their
+    /// prefix. New tools come last. Also removes the suffixes that gateways have appended to earlier tool call ids.
     ///
-    /// Returns the suffix for the id of the next tool call, which carries the order to other gateways. The suffix is
-    /// empty if the client has kept the order, if an earlier id carries it already, or if there are too many tools.
+    /// Returns the suffix for the next tool call id, which carries the order to other gateways. The suffix is empty if the
+    /// client has kept the order, if an earlier id carries it already, or if there are too many tools.
     pub(super) fn restore(&mut self, conversation: &mut Conversation) -> String {
         let carried_order = remove_suffixes(conversation);
         let tools = &mut conversation.tools;
@@ -92,8 +91,8 @@ impl ToolOrder {
     }
 }
 
-/// Removes the suffix with the encoded order of tools from the ids of all tool calls and results, which restores the ids
-/// that the engine generated. Returns the last encoded order, or an empty text if no id had one.
+/// Removes the encoded tool order suffix from all tool call and result ids, which restores the ids that the engine generated.
+/// Returns the last encoded order, or an empty string if no id had one.
 fn remove_suffixes(conversation: &mut Conversation) -> String {
     let mut order = String::new();
     for item in &mut conversation.items {
@@ -120,14 +119,14 @@ fn sorted_names(tools: &[ToolDefinition]) -> Option<Vec<String>> {
     Some(names)
 }
 
-/// Returns a short digest of the names of tools, which shows for which set of tools an order was encoded.
+/// Returns a short digest of the tool names, which identifies the tool set for which an order was encoded.
 fn checksum(sorted_names: &[String]) -> Vec<u8> {
     let digest = blake3::hash(sorted_names.join("\n").as_bytes());
     digest.as_bytes()[..CHECKSUM_BYTES].to_vec()
 }
 
-/// Encodes the order of tools as the checksum of their names, followed by the alphabetical rank of each tool. Returns `None` if
-/// there are too many.
+/// Encodes the tool order as the name checksum, followed by each tool's alphabetical position. Returns `None` if there are
+/// too many tools.
 fn encode(tools: &[ToolDefinition]) -> Option<String> {
     let names = sorted_names(tools)?;
     let mut bytes = checksum(&names);
@@ -138,7 +137,7 @@ fn encode(tools: &[ToolDefinition]) -> Option<String> {
     Some(BASE64.encode(bytes))
 }
 
-/// The order of tools that the id of a call has carried.
+/// The tool order that a tool call id carried.
 struct CarriedOrder {
     sorted_names: Vec<String>,
     /// For each position, the index of its tool in `sorted_names`.
@@ -146,7 +145,7 @@ struct CarriedOrder {
 }
 
 impl CarriedOrder {
-    /// Reads a result of [`encode`]; `None` if it is empty or invalid, or was encoded for a different set of tools.
+    /// Reads an [`encode`] result; `None` if it is empty or invalid, or was encoded for a different tool set.
     fn decode(encoded: &str, tools: &[ToolDefinition]) -> Option<Self> {
         if encoded.is_empty() {
             return None;
@@ -160,7 +159,7 @@ impl CarriedOrder {
         Some(Self { sorted_names, ranks: ranks.to_vec() })
     }
 
-    /// Returns the position of a tool; `None` if a forged order lacks it.
+    /// Returns a tool's position; `None` if a forged order does not include it.
     fn position(&self, tool: &ToolDefinition) -> Option<usize> {
         let rank = self.sorted_names.binary_search(&tool.model_name()).ok()?;
         self.ranks.iter().position(|other| usize::from(*other) == rank)

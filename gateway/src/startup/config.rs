@@ -1,4 +1,4 @@
-//! The settings of `hearth-gateway`.
+//! `hearth-gateway` settings.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ const TENANTS_KEY: &str = "tenants";
 /// The files in `--listen-tls-dir`, as in a Kubernetes Secret of the type `kubernetes.io/tls`.
 const TLS_FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
-/// The settings of the gateway. Each field declares a flag and a key of the file; [`SettingSources`] merges them.
+/// Gateway settings. Each field declares a flag and a settings file key; [`SettingSources`] merges them.
 #[derive(Debug, Clone, Args)]
 #[command(
     version,
@@ -44,12 +44,12 @@ const TLS_FILES: [&str; 2] = ["tls.crt", "tls.key"];
     when it changes."
 )]
 pub struct Settings {
-    /// TOML file with settings. The keys are the names of the flags, with underscores; tables [tenants.NAME] have the keys
-    /// and the limits of tenants.
+    /// TOML settings file. The keys are the flag names, with underscores; tables [tenants.NAME] hold each tenant's API keys
+    /// and limits.
     #[arg(long, value_name = "FILE", value_parser = path_value(), env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
     pub config: Option<PathBuf>,
-    /// An engine: a name of your choice, and its address. Can be repeated. With
-    /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
+    /// An engine: a name of your choice, and its address. Can be repeated. With NAME=dns+http://HOST:PORT, each address that
+    /// the host resolves to is an engine named NAME-ADDRESS.
     #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_parser = WithoutEcho(list::non_empty(NamedEngine::from_str)))]
     pub engine: Vec<CommaList<NamedEngine>>,
     /// File with the API key of the engines (their `--api-key`).
@@ -62,18 +62,19 @@ pub struct Settings {
     #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", help_heading = FIXED)]
     #[arg(value_parser = list::non_empty(address::parse_host_port))]
     pub addr: Vec<CommaList<String>>,
-    /// Folder with the certificates for Hearth's nodes: they need the role router, or router/NAME for the engines of a namespace.
+    /// Directory with the certificates for Hearth's nodes: they need the role router, or router/NAME for a namespace's
+    /// engines.
     #[arg(long, value_name = "FOLDER", value_parser = path_value(), env = "HEARTH_TLS_DIR", help_heading = FIXED)]
     pub tls_dir: Option<PathBuf>,
-    /// Folder with the tokenizer and the chat template, or with a subfolder of them for each model, named like the model.
-    /// They only make placement faster. The gateway also tries the path or name that the engines report.
+    /// Directory with the tokenizer and the chat template, or with one subdirectory per model, named after the model. These
+    /// files only make placement faster. The gateway also tries the path or name that the engines report.
     #[arg(long, value_name = "FOLDER", value_parser = path_value())]
     pub model_folder: Option<PathBuf>,
     /// Address for clients.
     #[arg(long, env = "HEARTH_GATEWAY_LISTEN", default_value = "127.0.0.1:7500", help_heading = FIXED)]
     #[arg(value_parser = address::parse_socket)]
     pub listen: SocketAddr,
-    /// Folder with the files tls.crt and tls.key, with which clients use HTTPS. Renewed files apply without a restart.
+    /// Directory with tls.crt and tls.key, for serving clients over HTTPS. Renewed files apply without a restart.
     #[arg(long, value_name = "FOLDER", value_parser = path_value())]
     pub listen_tls_dir: Option<PathBuf>,
     /// File with the API keys of clients, one per line. A line that starts with # is a comment. Addresses that other machines
@@ -93,7 +94,8 @@ pub struct Settings {
     /// How the engines order requests by `priority`.
     #[arg(long, default_value = "auto")]
     pub engine_priority: PriorityOrder,
-    /// Most requests that an engine, or each of its data-parallel ranks, serves at a time. Others wait, and tenants take turns.
+    /// Maximum concurrent requests per engine, or per data-parallel rank. Others wait, and are scheduled fairly across
+    /// tenants.
     // vLLM runs up to 256 sequences at a time by default.
     #[arg(long, value_name = "N", default_value = "256")]
     pub engine_requests: usize,
@@ -103,17 +105,18 @@ pub struct Settings {
     /// Seconds for which a request waits while no engine makes progress. The client then receives the status 503.
     #[arg(long, value_name = "SECONDS", default_value = "60", value_parser = duration::whole(TimeUnit::Seconds, 1..=u64::MAX))]
     pub wait_limit_s: u64,
-    /// Seconds without any progress after which the requests of an engine go to others. At most a third of --wait-limit-s applies.
+    /// Seconds without any progress after which an engine's requests move to other engines. At most a third of --wait-limit-s
+    /// applies.
     #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = duration::whole(TimeUnit::Seconds, 1..=u64::MAX))]
     pub engine_stall_s: u64,
     /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
     #[arg(long, value_name = "PATTERN=MODEL", value_parser = list::non_empty(ModelAlias::from_str))]
     pub alias: Vec<CommaList<ModelAlias>>,
-    /// Fields of requests that engines receive besides the known ones, such as a sampling parameter of a new release.
+    /// Additional request fields to forward to engines, such as a sampling parameter from a new release.
     #[arg(long, value_name = "FIELD,...", value_parser = list::of(String::from_str))]
     pub pass_fields: Vec<CommaList<String>>,
-    /// Hosts from which engines may fetch the images, audio, video and files of requests. A host without a port has the
-    /// default ports of HTTP and HTTPS. A request with any other URL than these or a data: URL receives the status 400.
+    /// Hosts from which engines may fetch the images, audio, video and files in requests. A host without a port has the
+    /// default HTTP and HTTPS ports. A request with any other URL, except a data: URL, receives status 400.
     #[arg(long, value_name = "HOST[:PORT],...", value_parser = list::of(MediaHost::from_str))]
     pub media_hosts: Vec<CommaList<MediaHost>>,
     /// Passes conversations on as clients send them, even if that changes the start of their prompts or an engine refuses them.
@@ -121,7 +124,7 @@ pub struct Settings {
     pub no_rewrites: bool,
     /// Share of Hearth's capacity that all tenants together may retain with cache markers, instructions and tool calls.
     /// 0 turns retention off.
-    // Larger shares than the default lower the hit rate of small caches (`bench/results/policy.md`).
+    // Larger shares than the default lower the hit rate of small caches (docs/internals/gateway.md).
     #[arg(long, value_name = "PERCENT", default_value = "5")]
     pub retained_percent: f64,
     /// Memory that the gateway divides among requests, tokenizing and its caches; at least 1GiB. The default holds about 480
@@ -156,12 +159,12 @@ fn parse_memory(text: &str) -> Result<usize, String> {
 }
 
 impl Settings {
-    /// Returns the command line of the gateway, for [`SettingSources::parse`].
+    /// Returns the gateway's command line, for [`SettingSources::parse`].
     pub fn command() -> Command {
         Self::augment_args(Command::new("hearth-gateway"))
     }
 
-    /// Returns the settings of the command line, the environment and the file.
+    /// Returns the settings from the command line, the environment and the file.
     ///
     /// # Errors
     /// The file cannot be read, or has an unknown key or an invalid value.
@@ -217,12 +220,12 @@ impl Settings {
         Duration::from_secs(self.wait_limit_s.min(u32::MAX.into()))
     }
 
-    /// Checks and builds the settings that apply to each request, and reads the files with keys and the certificate.
-    /// `listen` is the address on which the gateway listens. A tenant that also exists in the `previous` policy keeps its
-    /// sessions and the state of its rate limits.
+    /// Checks and builds the settings that apply to each request, and reads the key files and the certificate. `listen` is
+    /// the address on which the gateway listens. A tenant that also exists in the `previous` policy keeps its sessions and
+    /// its rate limit state.
     ///
     /// # Errors
-    /// A file with keys is invalid, or other machines could use the gateway without a key.
+    /// A key file is invalid, or other machines could use the gateway without a key.
     pub fn policy(&self, listen: SocketAddr, previous: &Policy) -> anyhow::Result<Policy> {
         self.check_policy(listen, previous)?;
 
@@ -296,15 +299,14 @@ impl Settings {
         Ok(())
     }
 
-    /// Whether `name` is that of an engine, or could be that of an address behind a `dns+` host.
+    /// Whether `name` is an engine's name, or could name an address behind a `dns+` host.
     fn has_engine(&self, name: &str) -> bool {
         self.engine.iter().flatten().any(|engine| {
             if engine.is_dns_group { is_called(name, &engine.name) } else { name == engine.name }
         })
     }
 
-    /// Returns the paths of all files with API keys, and of the listener's certificate and key, so that they can be
-    /// watched for changes.
+    /// Returns the paths to watch for changes: all API key files, and the listener's certificate and key.
     pub fn key_files(&self) -> impl Iterator<Item = PathBuf> {
         let single_files =
             [&self.api_keys, &self.metrics_keys, &self.engine_key].into_iter().flatten().cloned();
@@ -326,7 +328,7 @@ fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>
     Ok(certificates)
 }
 
-/// Reads the certificate for clients and its key from the [`TLS_FILES`] in a folder.
+/// Reads the listener's certificate and key from the [`TLS_FILES`] in a directory.
 fn read_certified_key(folder: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
     let [certificate_file, key_file] = TLS_FILES.map(|file| folder.join(file));
     let chain = read_certificates(&certificate_file)?;

@@ -1,4 +1,4 @@
-//! Starts and stops the gateway.
+//! Gateway startup and shutdown.
 
 pub mod config;
 mod purges;
@@ -35,7 +35,7 @@ use crate::server::{ServerState, routes};
 use crate::tenants::Tenants;
 use config::Settings;
 
-/// Largest number of client connections. With HTTP/1, each streamed answer needs a connection of its own.
+/// Maximum client connections. With HTTP/1, each streaming response needs a separate connection.
 const CONNECTIONS_MAX: usize = 16_384;
 /// Histogram buckets that OpenTelemetry recommends for the latency of models, in seconds.
 const BUCKETS_S: [f64; 14] =
@@ -50,8 +50,8 @@ const DRAIN_MAX: Duration = Duration::from_secs(900);
 /// Longest time for which the exporter stores the single samples of histograms, which bounds their memory.
 const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs `hearth-gateway` with the arguments of this process, until a signal has stopped the gateway and its running
-/// requests have ended.
+/// Runs `hearth-gateway` with the process arguments, until a signal has stopped the gateway and its running requests have
+/// finished.
 ///
 /// # Errors
 /// The settings are invalid, or the address is in use.
@@ -163,11 +163,11 @@ fn metrics_builder() -> anyhow::Result<PrometheusBuilder> {
         .set_buckets_for_metric(Matcher::Full("hearth_gateway_stage_seconds".into()), &STAGE_BUCKETS_S)?)
 }
 
-/// Waits for a signal, and then stops the gateway in three steps. A further signal skips the current wait.
+/// Waits for a signal, and then shuts the gateway down gracefully in three steps. Another signal skips the current wait.
 ///
-/// After SIGTERM, `is_stopping` first makes `/ready` fail for [`DRAIN_DELAY`], so that load balancers stop sending
-/// requests. Then `refuse_connections` is cancelled. After [`DRAIN_MAX`], `end_requests` is cancelled, which ends the
-/// requests that still run.
+/// After SIGTERM, `is_stopping` first makes `/ready` fail for [`DRAIN_DELAY`], so that load balancers stop sending requests.
+/// Then `refuse_connections` is cancelled. After [`DRAIN_MAX`], `end_requests` is cancelled, which terminates the requests
+/// that still run.
 async fn drain(
     mut signals: Signals,
     is_stopping: Arc<AtomicBool>,
@@ -192,9 +192,9 @@ async fn drain(
     end_requests.cancel();
 }
 
-/// Creates a gateway, and starts the background tasks that check its engines, read the state of the cluster, and reload
-/// the settings. The tasks run until the returned [`Tasks`] are dropped. The call does not wait for any engine, so the
-/// gateway has no models at first.
+/// Creates a gateway, and starts the background tasks that check its engines, read the cluster state, and reload the
+/// settings. The tasks run until the returned [`Tasks`] are dropped. The call does not wait for any engine, so the gateway
+/// has no models at first.
 ///
 /// # Errors
 /// The settings are invalid.
@@ -225,7 +225,7 @@ pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
     Ok((gateway, Tasks(tasks)))
 }
 
-/// The tasks of a gateway, which end when this is dropped.
+/// A gateway's background tasks, which are cancelled when this is dropped.
 pub struct Tasks(Vec<AbortHandle>);
 
 impl Drop for Tasks {
@@ -246,7 +246,7 @@ struct Signals {
 enum StopSignal {
     /// SIGTERM, after which load balancers get time to notice the stop.
     Terminate,
-    /// Ctrl-C, after which connections are refused at once.
+    /// Ctrl-C, after which connections are refused immediately.
     Interrupt,
 }
 

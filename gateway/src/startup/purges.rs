@@ -1,4 +1,4 @@
-//! Applies the purges and the maximum age of the gateway's namespace to the prompts in its memory.
+//! Applies the namespace's purges and maximum age to the prompts in the gateway's memory.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

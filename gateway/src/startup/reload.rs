@@ -1,4 +1,4 @@
-//! Applies changes of the settings while the gateway runs.
+//! Applies settings changes while the gateway runs.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,11 +18,10 @@ use crate::tenants::KeyFile;
 /// thus as soon as on a node.
 const INTERVAL: Duration = FILE_CHECK_INTERVAL.checked_div(2).expect("the divisor is not zero");
 
-/// Watches the settings file and the files with keys, and applies changes to the `gateway` and its `fleet`. Never
-/// returns.
+/// Watches the settings file and the key files, and applies changes to the `gateway` and its `fleet`. Never returns.
 ///
-/// Invalid settings are logged, and the previous settings stay in use. The keys of clients and of `/metrics` are reloaded
-/// even then, so that a key can always be revoked.
+/// Invalid settings are logged, and the previous settings stay in use. Client and `/metrics` keys are reloaded even then, so
+/// that a key can always be revoked.
 pub(super) async fn follow_files(
     started_with: Settings,
     gateway: Arc<Gateway>,
@@ -91,7 +90,7 @@ fn apply(
     Ok(new)
 }
 
-/// Reads the key files of the `current` tenants and of `/metrics` again, and keeps all other settings.
+/// Reloads the key files for the `current` tenants and for `/metrics`, and keeps all other settings.
 fn reload_keys(gateway: &Gateway, current: &Settings) {
     let mut policy = Policy::clone(&gateway.policy());
     policy.tenants = policy.tenants.with_current_keys();
@@ -113,8 +112,8 @@ fn report_changes_that_need_a_restart(started_with: &Settings, new: &Settings) {
     }
 }
 
-/// Returns a digest of the file with the settings, and of the files with keys that the `current` or the `new` settings name.
-/// Missing files count as empty.
+/// Returns a digest of the settings file and the key files that the `current` or the `new` settings name. Missing files count
+/// as empty.
 fn digest_of_files(current: &Settings, new: Option<&Settings>) -> blake3::Hash {
     let mut key_files: BTreeSet<_> = current.key_files().collect();
     if let Some(new) = new {

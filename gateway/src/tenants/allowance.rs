@@ -1,4 +1,4 @@
-//! Limits per minute.
+//! Per-minute rate limits.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,8 @@ const ROUNDING: f64 = 1e-6;
 
 /// A token bucket: the amount that a tenant may still use. It grows continuously, up to the limit for one minute.
 ///
-/// The balance can fall below zero, because the length of an answer is known only at its end. Nothing more is allowed
-/// until the balance has grown to one again.
+/// The balance can fall below zero, because a response's length is known only when it ends. Nothing more is allowed until the
+/// balance has grown to one again.
 #[derive(Default)]
 pub(super) struct Allowance {
     /// `None` before the first use, at which the bucket is full.

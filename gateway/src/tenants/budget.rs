@@ -1,7 +1,7 @@
-//! The budgets of tenants for retained tokens, whose blocks are evicted after all others.
+//! Per-tenant budgets for retained tokens, whose blocks are evicted after all others.
 //!
-//! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and
-//! a client cannot free any budget by reusing or changing the name of a session.
+//! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and a
+//! client cannot free any budget by reusing or changing a session name.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap;
 
 /// Tokens are counted in chunks of this size, which limits the entries.
 const CHUNK_TOKENS: usize = 64;
-/// The pause after a search for expired chunks, as a multiple of the duration of that search.
+/// The pause after a sweep for expired chunks, as a multiple of that sweep's duration.
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 
 /// The retained chunks of all tenants.
@@ -53,12 +53,12 @@ struct Account {
     unmarked: ChunkCounter,
 }
 
-/// A prefix of a prompt that should be retained.
+/// A prompt prefix that should be retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetainedPrefix {
     /// Number of tokens in the prefix.
     pub tokens: usize,
-    /// How long the prefix is retained after the answer.
+    /// How long the prefix is retained after the response.
     pub duration: Duration,
     /// Whether the client has asked for it. Such prefixes are admitted even if the gateway's own ones fill the budget.
     pub is_marked: bool,
@@ -76,13 +76,12 @@ pub struct Retention {
 }
 
 impl RetentionBudgets {
-    /// Charges the `prefixes` of a prompt with these `tokens` to the retention budget of a `tenant`, and returns those
-    /// that fit. A prefix is admitted completely or not at all, and counts until its duration has passed. The retained
-    /// chunks of the prompt begin their duration again, with or without `prefixes`, because a use does that in the store.
+    /// Charges the `prefixes` of a prompt with these `tokens` to the retention budget for `tenant`, and returns those that
+    /// fit. A prefix is admitted completely or not at all, and counts until its duration has passed. The prompt's retained
+    /// chunks restart their duration, with or without `prefixes`, because a use does that in the store.
     ///
-    /// `tokens_max` is the tenant's whole budget in tokens of this `model`. It is divided equally among the models for
-    /// which the tenant retains tokens. `scope` is whatever else distinguishes the blocks of the prompt, such as its
-    /// cache salt.
+    /// `tokens_max` is the tenant's whole budget in tokens for this `model`. It is divided equally among the models for which
+    /// the tenant retains tokens. `scope` is whatever else distinguishes the prompt's blocks, such as its cache salt.
     pub fn admit(
         &self,
         tenant: &str,
@@ -137,7 +136,7 @@ impl RetentionBudgets {
         Retention { prefixes: admitted, excess_tokens: excess_chunks * CHUNK_TOKENS, digests }
     }
 
-    /// Returns the digests of the chunks of a prompt. Each covers the `scope` and all tokens up to the chunk's end.
+    /// Returns a prompt's chunk digests. Each covers the `scope` and all tokens up to the chunk's end.
     fn chunk_digests(&self, scope: impl Hash, tokens: &[u32]) -> Vec<u64> {
         let mut digests = Vec::with_capacity(tokens.len().div_ceil(CHUNK_TOKENS));
         let mut digest = self.hasher.hash_one(scope);
@@ -148,9 +147,9 @@ impl RetentionBudgets {
         digests
     }
 
-    /// Restarts the duration for which each admitted prefix counts against its budget. Call it at the end of the answer,
-    /// because the engine restarts the retention in the store at that time. The chunks from the token `demoted_from` on
-    /// no longer count, because a demotion ends their retention.
+    /// Restarts the duration for which each admitted prefix counts against its budget. Call it when the response ends,
+    /// because the engine restarts the retention in the store at that time. The chunks from the token `demoted_from` on no
+    /// longer count, because a demotion ends their retention.
     pub fn renew(&self, retention: &Retention, demoted_from: Option<usize>) {
         let mut table = self.table.lock();
         let now = Instant::now();
@@ -170,8 +169,8 @@ impl RetentionBudgets {
     }
 }
 
-/// Returns the number of references to a counter besides that of its account in the table: one for each chunk that the
-/// account pays for, and one for each clone of the account.
+/// Returns the number of references to a counter besides the one from its account in the table: one per chunk that the
+/// account pays for, and one per account clone.
 fn count_clones(counter: &ChunkCounter) -> usize {
     Arc::strong_count(counter) - 1
 }
@@ -194,7 +193,7 @@ impl RetainedChunk {
     /// That is the case if the chunk is retained that long anyway, or if the account pays for it already. An unmarked
     /// chunk is charged again when a client marks it.
     fn is_paid(&self, account: &Account, prefix: &RetainedPrefix, until: Instant) -> bool {
-        // Tenants with the same salt share chunks. The tenant that has asked for the latest end pays for them.
+        // Tenants with the same salt share chunks. The tenant that has asked for the latest expiry pays for them.
         self.until >= until
             || Arc::ptr_eq(&self.counter, account.counter_for(prefix))
             || Arc::ptr_eq(&self.counter, &account.marked)
@@ -242,7 +241,7 @@ impl ChunkTable {
         true
     }
 
-    /// Restarts the duration of the retained chunks at the start of a prompt.
+    /// Restarts the duration of a prompt's leading retained chunks.
     fn record_use(&mut self, digests: &[u64], now: Instant) {
         for digest in digests {
             let Some(chunk) = self.chunks.get_mut(digest).filter(|chunk| chunk.until > now) else { return };
@@ -257,7 +256,7 @@ impl ChunkTable {
             return;
         }
         self.chunks.retain(|_, chunk| chunk.until > now);
-        // A sweep holds the lock of all tenants, so the pause limits its share of the time.
+        // A sweep holds the lock that all tenants share, so the pause limits its time share.
         let sweep_time = now.elapsed();
         self.next_sweep = Some(now + SWEEP_PAUSE_FACTOR * sweep_time);
     }

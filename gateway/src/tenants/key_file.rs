@@ -1,7 +1,7 @@
-//! Files with API keys: those of clients, of `/metrics` and of the engines.
+//! API key files for clients, `/metrics` and the engines.
 //!
-//! Each line is empty, a comment that starts with `#`, or one key. Errors contain neither the text of a line nor the path of
-//! the file, because both may be a key.
+//! Each line is empty, a comment that starts with `#`, or one key. Errors contain neither a line's text nor the file path,
+//! because either may be a key.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use anyhow::{bail, ensure};
 /// The byte order mark, which editors on Windows write at the start of a file.
 const BYTE_ORDER_MARK: char = '\u{FEFF}';
 
-/// The text of a file with keys.
+/// A key file's contents.
 pub struct KeyFile(String);
 
 impl KeyFile {
@@ -47,7 +47,7 @@ impl KeyFile {
         digests
     }
 
-    /// Returns the key of a file that must have exactly one.
+    /// Returns the key from a file that must have exactly one.
     ///
     /// # Errors
     /// A line is malformed, or the file has no key or several.

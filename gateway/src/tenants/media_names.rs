@@ -1,11 +1,11 @@
 //! The names that clients give to images, audio and video.
 //!
-//! Engines cache processed media under these names, and ignore the cache salt there. Two tenants that chose one name
-//! would receive answers about each other's media (INV-TENANT).
+//! Engines cache processed media under these names, and ignore the cache salt there. Two tenants that chose one name would
+//! receive responses about each other's media (INV-TENANT).
 
 use serde_json::{Value, json};
 
-/// The clients for which the name of an image means one thing: those of one tenant with one cache salt.
+/// The clients that share media names: one tenant's clients with the same cache salt.
 pub struct MediaScope<'a> {
     /// The name of the tenant.
     pub tenant: &'a str,
@@ -14,8 +14,8 @@ pub struct MediaScope<'a> {
 }
 
 impl MediaScope<'_> {
-    /// Confines the names of media to this scope. `messages` is a message of chat completions, a list of messages, or a
-    /// batch of such lists. Any other value stays unchanged.
+    /// Confines media names to this scope. `messages` is a chat completions message, a list of messages, or a batch of such
+    /// lists. Any other value stays unchanged.
     pub fn apply(&self, messages: &mut Value) {
         if let Value::Array(list) = messages {
             for element in list {

@@ -1,4 +1,4 @@
-//! The tables of a tenant in the gateway. Each tenant has its own, so none can displace the sessions of another (INV-TENANT).
+//! Per-tenant tables in the gateway. They are separate, so no tenant can displace another's sessions (INV-TENANT).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -22,11 +22,11 @@ pub struct TenantMemory {
     pub sessions: Sessions,
     /// The arguments of the tenant's tool calls, as the model generated them.
     pub calls: GeneratedCalls,
-    /// The tenant's answers that can be continued by their id.
+    /// The tenant's responses that can be continued by their id.
     pub stored: StoredResponses,
     /// One permit for each prompt that an engine may tokenize.
     pub tokenizing: Arc<Semaphore>,
-    /// The number of tokens in the first items of conversations, by their digest.
+    /// Token counts for the leading items in conversations, by digest.
     pub prefix_tokens: Cache<u64, usize>,
     /// The prompts whose blocks the router demotes if a later request does not continue them, by their ids.
     pub served_prompts: PromptCache<Uuid, Arc<ServedPrompt>>,
@@ -53,7 +53,7 @@ pub struct PrefetchCharge<'a> {
 }
 
 impl TenantMemory {
-    /// Creates the tables of one tenant on a gateway with `tenants` tenants. Each budget of `memory` is divided equally.
+    /// Creates one tenant's tables on a gateway with `tenants` tenants. Each budget in `memory` is divided equally.
     pub(super) fn new(memory: &GatewayMemory, tenants: usize) -> Self {
         let shares = tenants.max(1);
         let share_of = |purpose| memory.bytes_for(purpose) / shares;
@@ -76,7 +76,8 @@ impl TenantMemory {
         }
     }
 
-    /// Removes the revoked prompts and answers, and returns the number of their entries. The other tables have only digests.
+    /// Removes the revoked prompts and responses, and returns the number of entries removed. The other tables have only
+    /// digests.
     pub(super) fn erase_revoked(&self) -> usize {
         self.stored.erase_revoked() + self.calls.erase_revoked() + self.served_prompts.erase_revoked()
     }

@@ -1,4 +1,4 @@
-//! Tenants: whose key a request has, and what it may use.
+//! Tenants: which tenant owns a request's API key, and what that tenant may use.
 
 mod allowance;
 mod budget;
@@ -30,14 +30,14 @@ pub use request_body::RequestBody;
 pub(crate) use request_body::{ParsedBody, RequestMemory};
 pub use unfinished_usage::UnfinishedUsage;
 
-/// Name of the tenant of `--api-keys`, and of all clients if no key is required.
+/// Tenant name for `--api-keys`, and for all clients if no key is required.
 const DEFAULT: &str = "default";
 /// Weight of a tenant whose settings have none.
 const DEFAULT_WEIGHT: f64 = 1.0;
 /// Memory of a background task without its text and tokens.
 const TASK_BYTES: usize = 4 << 10;
 
-/// The settings of a tenant, in a table `[tenants.NAME]`.
+/// A tenant's settings, in a `[tenants.NAME]` table.
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
@@ -47,20 +47,21 @@ pub struct TenantSettings {
     /// Separates the tenant's blocks from those of other tenants. The default is derived from a secret. Tenants with
     /// an empty salt share blocks.
     pub cache_salt: Option<String>,
-    /// Names of the engines that serve it, such as those with a namespace of their own in the store. The default is all.
+    /// Names of the engines that serve the tenant, such as those with a separate namespace in the store. The default is all.
     #[serde(default, deserialize_with = "deserialize_list")]
     pub engines: Vec<String>,
     /// Limit of requests per minute. Each choice counts as a request.
     pub requests_per_minute: Option<u32>,
-    /// Limit of tokens per minute, in prompts and answers. Cached tokens do not count.
+    /// Maximum prompt and output tokens per minute. Cached tokens do not count.
     pub tokens_per_minute: Option<u32>,
     /// Limit of requests at a time in each queue. Each choice counts as a request. Further requests wait.
     pub concurrent_requests: Option<usize>,
-    /// Limit of the priority of requests, with which they overtake those of other tenants in engines.
+    /// Maximum request priority. Higher-priority requests overtake other tenants' requests in engines.
     pub priority_max: Option<i64>,
-    /// Limit of tokens whose blocks are evicted later than others. The default is the tenant's share of `retained_percent`.
+    /// Maximum tokens whose blocks are evicted later than others. The default is the tenant's share of `retained_percent`.
     pub retained_tokens: Option<usize>,
-    /// The tenant's share of the engines while requests wait, of the gateway's memory and of the budget for retention, relative to the other tenants. The default is 1.
+    /// The tenant's relative share of the engines while requests wait, the gateway's memory and the retention budget. The
+    /// default is 1.
     pub weight: Option<f64>,
 }
 
@@ -102,7 +103,7 @@ pub struct Tenant {
     pub name: String,
     /// The tenant's table in the file with the settings.
     pub settings: TenantSettings,
-    /// The tenant's weight as a fraction of the weights of all tenants.
+    /// The tenant's weight as a fraction of the total tenant weight.
     pub weight_share: f64,
     /// The budgets and caches that the tenant shares with all others.
     pub gateway_memory: Arc<GatewayMemory>,
@@ -117,7 +118,7 @@ struct TenantUsage {
     memory: TenantMemory,
 }
 
-/// Creates the tenants of one version of the settings.
+/// Creates the tenants for one settings version.
 struct TenantBuilder<'a> {
     /// What the tenants of the previous settings have used, by their names.
     previous_usage: HashMap<&'a str, &'a Arc<TenantUsage>>,
@@ -128,8 +129,8 @@ struct TenantBuilder<'a> {
 }
 
 impl TenantBuilder<'_> {
-    /// Creates the tenant `name`. If the previous settings had a tenant of this name, the new tenant takes over its
-    /// sessions and the state of its rate limits.
+    /// Creates the tenant `name`. If the previous settings had a tenant with this name, the new tenant takes over its
+    /// sessions and its rate limit state.
     fn build(&self, name: &str, settings: TenantSettings) -> Arc<Tenant> {
         let usage = match self.previous_usage.get(name) {
             Some(usage) => Arc::clone(usage),
@@ -159,7 +160,7 @@ impl TenantSettings {
     fn check(&self, name: &str) -> anyhow::Result<()> {
         let weight = self.weight_or_default();
         ensure!(weight > 0.0 && weight.is_finite(), "the weight of the tenant {name} must be above 0");
-        // A slash separates the tenant's part of a salt or of a session's name from the client's part.
+        // In a salt or a session name, a slash separates the tenant's part from the client's part.
         let salt = self.cache_salt.as_deref().unwrap_or_default();
         ensure!(
             !name.contains('/') && !salt.contains('/'),
@@ -170,17 +171,17 @@ impl TenantSettings {
 }
 
 impl Tenants {
-    /// Returns no tenants. Those that are [read](Self::read) after them divide `memory`.
+    /// Returns an empty tenant set. The tenants that are later [read](Self::read) from it share `memory`.
     pub fn new(memory: Arc<GatewayMemory>) -> Self {
         Self { named: Vec::new(), by_key: HashMap::new(), anonymous: None, memory }
     }
 
-    /// Builds the tenants from their `settings`, and reads their files of API keys. `default_keys` is the file of
-    /// `--api-keys`, whose keys belong to the tenant `default`. Without any file, no key is required. Tenants that exist
-    /// in `previous` keep their sessions and the state of their rate limits.
+    /// Builds the tenants from their `settings`, and reads their API key files. `default_keys` is the `--api-keys` file,
+    /// whose keys belong to the tenant `default`. Without any file, no key is required. Tenants that exist in `previous` keep
+    /// their sessions and their rate limit state.
     ///
     /// # Errors
-    /// A file cannot be read, has a malformed line, or has the key of another tenant.
+    /// A file cannot be read, has a malformed line, or has another tenant's key.
     pub fn read(
         settings: &BTreeMap<String, TenantSettings>,
         default_keys: Option<&Path>,
@@ -214,8 +215,7 @@ impl Tenants {
         Ok(tenants)
     }
 
-    /// Adds a tenant, and reads its file of API keys. Fails if the file is invalid, or if another tenant has one of
-    /// the keys.
+    /// Adds a tenant, and reads its API key file. Fails if the file is invalid, or if another tenant has one of the keys.
     fn add_with_keys(&mut self, tenant: Arc<Tenant>) -> anyhow::Result<()> {
         let name = tenant.name.as_str();
         let advice = || match name {
@@ -241,7 +241,7 @@ impl Tenants {
     }
 
     /// Returns the same tenants with the keys that their files have now. A tenant whose file cannot be read keeps its keys,
-    /// and none takes over the key of another.
+    /// and no tenant takes over another's key.
     #[must_use]
     pub fn with_current_keys(&self) -> Self {
         let mut by_key = self.by_key.clone();
@@ -263,7 +263,8 @@ impl Tenants {
         &self.memory
     }
 
-    /// Removes the revoked prompts and answers from all caches, and returns the number of their entries. Blocks the thread.
+    /// Removes the revoked prompts and responses from all caches, and returns the number of entries removed. Blocks the
+    /// thread.
     pub fn erase_revoked(&self) -> usize {
         let mut erased_count = self.memory.segments.erase_revoked();
         for tenant in self.all() {
@@ -298,8 +299,8 @@ impl Tenants {
 }
 
 impl Tenant {
-    /// Returns the salt for the blocks of a request, which combines the tenant's salt with the `requested` one of the
-    /// client. Returns `None` if both are empty.
+    /// Returns the salt for a request's blocks, which combines the tenant's salt with the client's `requested` salt. Returns
+    /// `None` if both are empty.
     pub fn cache_salt(&self, secret: &SaltSecret, requested: Option<&str>) -> Option<String> {
         let tenant_salt = self.settings.cache_salt.clone().unwrap_or_else(|| secret.tenant_salt(&self.name));
         let salt = combine_salts(&tenant_salt, requested.unwrap_or_default());
@@ -311,12 +312,12 @@ impl Tenant {
         &self.usage.memory
     }
 
-    /// Returns an empty reservation of the memory for requests.
+    /// Returns an empty reservation in the request memory pool.
     pub fn open_reservation(&self) -> MemoryReservation {
         self.gateway_memory.requests.open(&self.name, self.weight_share)
     }
 
-    /// Reserves the memory of optional work, such as a hint; `None` if the memory is needed for requests.
+    /// Reserves memory for optional work, such as a hint; `None` if the memory is needed for requests.
     pub fn reserve_spare(&self, size_bytes: usize) -> Option<MemoryReservation> {
         let mut reservation = self.open_reservation();
         let is_reserved = reservation.resize_if_spare(TASK_BYTES + size_bytes);
@@ -328,7 +329,7 @@ impl Tenant {
         self.gateway_memory.preparation.enter(&self.name, self.settings.weight_or_default(), size_bytes)
     }
 
-    /// Returns the tenant's share of the engines of a model.
+    /// Returns the tenant's share of a model's engines.
     pub fn share(&self) -> TenantShare {
         TenantShare {
             weight: self.settings.weight_or_default(),
@@ -336,7 +337,7 @@ impl Tenant {
         }
     }
 
-    /// Counts a request, unless the tenant has reached its limit of requests or of tokens per minute.
+    /// Counts a request, unless the tenant has reached its per-minute request or token limit.
     ///
     /// # Errors
     /// [`ErrorKind::RateLimited`]
@@ -346,11 +347,11 @@ impl Tenant {
         self.take("requests", &self.usage.requests, 1, self.settings.requests_per_minute)
     }
 
-    /// Counts the choices after the first one of an [admitted](Self::admit) request as further requests. These choices may
+    /// Counts each choice after the first in an [admitted](Self::admit) request as an additional request. These choices may
     /// generate up to `further_tokens`.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidRequest`]: the request alone exceeds a limit of the tenant.
+    /// [`ErrorKind::InvalidRequest`]: the request alone exceeds a tenant limit.
     pub fn admit_choices(&self, choices: usize, further_tokens: usize) -> Result<(), ApiError> {
         if choices == 1 {
             return Ok(());
@@ -409,7 +410,7 @@ impl Tenant {
         Ok(())
     }
 
-    /// Replaces an `estimate` of [`take_tokens`](Self::take_tokens) by the tokens that engines have `computed`. The call
+    /// Replaces an `estimate` from [`take_tokens`](Self::take_tokens) with the tokens that engines have `computed`. The call
     /// never fails; a tenant that exceeds its limit has its next requests refused.
     pub fn settle_tokens(&self, estimate: usize, computed: usize) {
         self.usage.tokens.settle(estimate, computed);

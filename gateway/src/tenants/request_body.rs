@@ -1,4 +1,4 @@
-//! The body of a request, and the memory that the request reserves until the end of its answer.
+//! A request body, and the memory that the request reserves until its response ends.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use super::Tenant;
 use crate::memory::{MemoryReservation, Provenance, VALUE_BYTES};
 use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, parse_json};
 
-/// Memory of a request without its prompt: its connections, its tasks and the buffer of its events.
+/// Per-request memory, excluding the prompt: connections, tasks and the event buffer.
 const REQUEST_BYTES: usize = 256 << 10;
 /// Copies of a body that the parser makes if it has to repair invalid Unicode.
 const PARSER_COPIES: usize = 2;
@@ -65,7 +65,7 @@ impl RequestBody {
         Ok(())
     }
 
-    /// Waits for the tenant's turn, reserves the memory of the whole request, and parses the body.
+    /// Waits for a preparation permit, reserves memory for the whole request, and parses the body.
     pub(crate) async fn parse(
         self,
         protocol: Protocol,
@@ -128,7 +128,7 @@ impl RequestMemory {
     }
 }
 
-/// Returns the number of values in parsed JSON. The parser limits the depth of the recursion.
+/// Returns the number of values in parsed JSON. The parser limits the recursion depth.
 fn count_parsed_values(json: &Value) -> usize {
     let inner_count = match json {
         Value::Array(values) => values.iter().map(count_parsed_values).sum(),

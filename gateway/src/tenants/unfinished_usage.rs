@@ -1,4 +1,4 @@
-//! The charge for a request whose answer has not ended.
+//! The charge for a request whose response has not finished.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub struct UnfinishedUsage {
 }
 
 impl UnfinishedUsage {
-    /// Charges the `estimate` of a prompt at once, so that concurrent requests cannot all spend the same balance.
+    /// Charges a prompt's `estimate` immediately, so that concurrent requests cannot all spend the same balance.
     ///
     /// # Errors
     /// As [`Tenant::take_tokens`].
@@ -24,8 +24,8 @@ impl UnfinishedUsage {
         Ok(Self { tenant: Arc::clone(tenant), estimate, tokens: estimate })
     }
 
-    /// Charges the `estimate` of a prompt that waits for its tenant's allowance, so that no later request takes it first. The
-    /// charge is returned unless the caller sets `tokens`.
+    /// Charges the `estimate` for a prompt that waits for its tenant's allowance, so that no later request takes it first.
+    /// The charge is refunded unless the caller sets `tokens`.
     pub fn reserve(tenant: &Arc<Tenant>, estimate: usize) -> Self {
         tenant.settle_tokens(0, estimate);
         Self { tenant: Arc::clone(tenant), estimate, tokens: 0 }

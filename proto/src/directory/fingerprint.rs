@@ -1,4 +1,4 @@
-//! Fingerprints: the short names under which the directory knows blocks.
+//! Fingerprints: the short block identifiers that the directory uses.
 
 use std::hash::Hasher;
 
@@ -6,14 +6,14 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::{BlockId, BlockKey, NamespaceId};
 
-/// The namespace of a block, and a 128-bit hash of its key.
+/// A block's namespace, and a 128-bit hash of its key.
 ///
-/// Two blocks of a namespace with equal fingerprints are one block to the directory, which then may name the wrong
-/// nodes. A get from such a node is a miss, because nodes compare whole keys. Among 10^10 blocks such a pair exists
-/// with a probability of 10^-19.
+/// Two blocks in a namespace with equal fingerprints are one block to the directory, which then may name the wrong nodes. A
+/// get from such a node is a miss, because nodes compare whole keys. Among 10^10 blocks such a pair exists with a probability
+/// of 10^-19.
 ///
-/// Clients choose the keys. SipHash makes it expensive to find keys that share one part of a hash table, which would
-/// slow down the lookups of all tenants.
+/// Clients choose the keys. SipHash makes it expensive to find keys that share one part of a hash table, which would slow
+/// down lookups for all tenants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint {
     /// The namespace of the block.
@@ -26,7 +26,7 @@ impl Fingerprint {
     /// Size on the wire in bytes, without the namespace.
     pub const BYTES: usize = 16;
 
-    /// Returns the fingerprint of a block.
+    /// Returns a block's fingerprint.
     #[inline]
     pub fn of(id: &BlockId) -> Self {
         Self { namespace: id.namespace, words: hash_key(&id.key) }
@@ -52,8 +52,8 @@ impl Fingerprint {
 /// Fixed key that separates this use of the hash from others. It is not secret.
 const HASH_KEY: &[u8; 16] = b"hearth directory";
 
-/// Hashes a block key to the two 64-bit words of its fingerprint. The function is part of the storage format of a cluster
-/// and must never change.
+/// Hashes a block key to the two 64-bit words of its fingerprint. The function is part of the cluster's storage format and
+/// must never change.
 ///
 /// *Source*: SipHash (Aumasson, Bernstein 2012) with one compression round, three finalization rounds, and 128 bits
 /// of output.
@@ -61,7 +61,7 @@ const HASH_KEY: &[u8; 16] = b"hearth directory";
 pub(crate) fn hash_key(key: &BlockKey) -> [u64; 2] {
     let mut hasher = SipHasher13::new_with_key(HASH_KEY);
     let (words, _) = key.0.as_chunks::<8>();
-    // This equals writing all bytes at once, and is faster.
+    // This equals writing all bytes in one call, and is faster.
     for word in words {
         hasher.write_u64(u64::from_le_bytes(*word));
     }

@@ -1,4 +1,4 @@
-//! Partitioning of the directory into Raft groups.
+//! Directory partitioning into Raft groups.
 
 mod fingerprint;
 mod voters;
@@ -10,15 +10,15 @@ use crate::{BlockKey, GroupId};
 pub use fingerprint::Fingerprint;
 use fingerprint::hash_key;
 
-/// The number of Raft groups that share the directory of a cluster.
+/// The number of Raft groups that share a cluster's directory.
 ///
-/// Divides the directory among Raft groups, each of which owns an equally long range of block key hashes. The namespace
-/// is not part of the hash, so the blocks of every tenant spread over all groups.
+/// Divides the directory among Raft groups, each of which owns an equal-sized range of block key hashes. The namespace is not
+/// part of the hash, so every tenant's blocks spread over all groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
 pub struct DirectoryGroups(u32);
 
-/// A number of directory groups outside the supported range.
+/// A directory group count outside the supported range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a cluster has 1 to {DIRECTORY_GROUPS_MAX} directory groups, not {given}")]
 pub struct DirectoryGroupsError {
@@ -57,7 +57,7 @@ impl DirectoryGroups {
     /// One group holds the whole directory.
     pub const ONE: Self = Self(1);
 
-    /// Creates a number of groups.
+    /// Creates a partitioning with `count` groups.
     ///
     /// # Errors
     /// [`DirectoryGroupsError`] for zero and for more than [`DIRECTORY_GROUPS_MAX`].
@@ -74,13 +74,12 @@ impl DirectoryGroups {
         self.0
     }
 
-    /// Returns the ids of the groups, in ascending order.
+    /// Returns the group ids, in ascending order.
     pub fn ids(self) -> impl Iterator<Item = GroupId> {
         (0..self.0).map(|position| GroupId(GroupId::DIRECTORY.0 + position))
     }
 
-    /// Returns the position in [`Self::ids`] of the directory group that records the locations of the block with this
-    /// key.
+    /// Returns the position in [`Self::ids`] of the directory group that records the locations for this block key.
     pub fn position_of(self, key: &BlockKey) -> usize {
         // A single group needs no hash.
         if self == Self::ONE {
@@ -94,15 +93,15 @@ impl DirectoryGroups {
         self.position_of_hash(fingerprint.words)
     }
 
-    /// Returns the position of the group that owns a hash. The values of the hash's first word are divided into equally
-    /// long ranges, one for each group.
+    /// Returns the position of the group that owns a hash. The values of the hash's first word are divided into equal-sized
+    /// ranges, one for each group.
     fn position_of_hash(self, [first_word, _]: [u64; 2]) -> usize {
         // This computes `first_word * count / 2^64`, which is less than `count`.
         let scaled = u128::from(first_word) * u128::from(self.count());
         (scaled >> u64::BITS) as usize
     }
 
-    /// Returns the directory group that records the locations of the block with this key.
+    /// Returns the directory group that records the locations for this block key.
     pub fn group_of(self, key: &BlockKey) -> GroupId {
         GroupId(GroupId::DIRECTORY.0 + self.position_of(key) as u32)
     }

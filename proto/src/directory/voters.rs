@@ -10,7 +10,7 @@ const SMALL_NODE_BYTES: u64 = 4 * TINY_NODE_BYTES;
 const FAR_LARGER_FACTOR: u64 = 16;
 
 /// Whether a node exists only to vote in Raft, because it has no disk and very little memory. Clients and other nodes avoid
-/// storing blocks there. `largest_bytes` is the capacity of the cluster's largest node, in memory and on disks.
+/// storing blocks there. `largest_bytes` is the largest node's capacity, in memory and on disks.
 pub fn is_only_voter(node: &v1::Node, largest_bytes: u64) -> bool {
     if node.nvme_capacity_bytes > 0 {
         return false;

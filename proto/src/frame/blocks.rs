@@ -1,4 +1,4 @@
-//! Bodies of gets and puts, and of their answers.
+//! Frame bodies for gets, puts and their responses.
 
 use super::error::FrameError;
 use super::fields::{FieldReader, is_valid_block_len, put_count, put_retention};
@@ -8,7 +8,7 @@ use crate::ids::{Generation, Incarnation, NamespaceId};
 use crate::retention::{AckLevel, CopyPurpose, Retention, Tier, Urgency};
 use crate::v1::EvictionQueue;
 
-/// One block of a [`Get`].
+/// One block in a [`Get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GetEntry {
     /// The block.
@@ -17,10 +17,10 @@ pub struct GetEntry {
     pub capacity: u32,
 }
 
-/// Requests blocks. Each block is answered by a [`GetBlock`] of its own, in any order.
+/// Requests blocks. The node responds with one [`GetBlock`] per block, in any order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Get {
-    /// Milliseconds from receipt after which the caller no longer waits for an answer.
+    /// Milliseconds from receipt after which the caller no longer waits for a response.
     pub deadline_ms: u32,
     /// The rank of the get among the requests that wait at the node.
     pub urgency: Urgency,
@@ -72,7 +72,7 @@ impl Get {
     }
 }
 
-/// Answers one block of a [`Get`]. A payload follows if the status is `Ok`, and only then.
+/// The response for one block in a [`Get`]. A payload follows if and only if the status is `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GetBlock {
     /// Position of the block in the request.
@@ -94,7 +94,7 @@ pub struct GetBlock {
 }
 
 impl GetBlock {
-    /// Creates the answer that reports why the block at `index` of a get is not sent. The fields that describe a stored
+    /// Creates the response that reports why the block at `index` in a get is not sent. The fields that describe a stored
     /// block are zero.
     pub const fn refusal(index: u32, key: BlockKey, status: BlockStatus) -> Self {
         Self {
@@ -121,7 +121,7 @@ impl GetBlock {
         out.extend_from_slice(&self.block_len.to_le_bytes());
     }
 
-    /// Reads the answer for a block whose bytes follow the frame. `payload_len` is the length in the frame's header. It
+    /// Reads the response for a block whose bytes follow the frame. `payload_len` is the length in the frame's header. It
     /// must equal `block_len` if the status is `Ok`, and be zero otherwise.
     pub(super) fn read(fields: &mut FieldReader<'_>, payload_len: u32) -> Result<Self, FrameError> {
         let block = Self::read_fields(fields)?;
@@ -135,8 +135,8 @@ impl GetBlock {
         Ok(block)
     }
 
-    /// Reads the answer for a block that the client finds in shared memory, or that an RDMA device has written. No
-    /// payload follows such a frame, but its status must be `Ok` and its length that of a block.
+    /// Reads the response for a block that the client finds in shared memory, or that an RDMA device has written. No payload
+    /// follows such a frame, but its status must be `Ok` and its length must be a valid block length.
     pub(super) fn read_without_payload(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let block = Self::read_fields(fields)?;
         if block.status != BlockStatus::Ok {
@@ -148,8 +148,8 @@ impl GetBlock {
         Ok(block)
     }
 
-    /// Reads the fields that all answers for a block have. The caller checks `block_len`, because the rule for that field
-    /// depends on the kind of the frame.
+    /// Reads the fields that all block responses have. The caller checks `block_len`, because the rule for that field depends
+    /// on the frame kind.
     fn read_fields(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
         let index = fields.u32("index")?;
         let status = fields.status()?;
@@ -164,7 +164,7 @@ impl GetBlock {
         let crc32 = fields.u32("crc32")?;
         let block_len = fields.u32("block_len")?;
 
-        // An answer names a tier if it has the block, and only then.
+        // A response names a tier if and only if it has the block.
         let has_block = status == BlockStatus::Ok;
         if tier.is_some() != has_block {
             return Err(fields.invalid("tier"));
@@ -173,20 +173,20 @@ impl GetBlock {
     }
 }
 
-/// One block to store. Its bytes follow as the payload. The blocks of one put share a request id.
+/// One block to store. Its bytes follow as the payload. All blocks in one put share a request id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutBlock {
     /// Position of the block in the request.
     pub index: u32,
-    /// What the node waits for before it answers.
+    /// What the node waits for before it responds.
     pub ack: AckLevel,
-    /// Whether the client's own node has directed the block here. That node stores the block if this one refuses it.
+    /// Whether the client's local node has directed the block here. That node stores the block if this one refuses it.
     pub is_overflow: bool,
     /// How long the block is kept.
     pub retention: Retention,
     /// Position of the block in its chain, with its kind: see [`BlockKind::pack_depth`](crate::BlockKind::pack_depth).
     pub depth: u32,
-    /// Milliseconds from receipt after which the caller no longer waits for an answer.
+    /// Milliseconds from receipt after which the caller no longer waits for a response.
     pub deadline_ms: u32,
     /// The block.
     pub key: BlockKey,
@@ -235,15 +235,15 @@ impl PutBlock {
     }
 }
 
-/// One block of a put that the node is expected to store already, so that no payload follows.
+/// One block in a put that the node is expected to store already, so that no payload follows.
 ///
-/// The node treats it as a repeated put. The answer is `Miss` if the node lacks the block, and `BadRequest` if the stored
-/// block has another length.
+/// The node treats it as a repeated put. The response is `Miss` if the node does not have the block, and `BadRequest` if the
+/// stored block has a different length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutStored {
     /// The other fields, as in a put with a payload. The node ignores the checksum.
     pub block: PutBlock,
-    /// Length of the caller's version of the block in bytes.
+    /// The block's length in bytes, as the caller has it.
     pub len: u32,
 }
 
@@ -263,9 +263,9 @@ impl PutStored {
     }
 }
 
-/// The fields that distinguish a copy between nodes from a put of a client.
+/// The fields that distinguish a copy between nodes from a client put.
 ///
-/// Together with the retention in [`PutBlock`], they state the rank of the block (INV-RANK).
+/// Together with the retention in [`PutBlock`], they state the block's eviction rank (INV-RANK).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyHead {
     /// The tenant that owns the block. A node sends the blocks of all tenants over one connection.
@@ -304,7 +304,7 @@ impl CopyHead {
     }
 }
 
-/// A copy of a block, to be stored by another node of the cluster.
+/// A block copy for another cluster node to store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyBlock {
     /// Namespace, purpose and rank of the copy.
@@ -326,7 +326,7 @@ impl CopyBlock {
     }
 }
 
-/// The result for one block of a put.
+/// The result for one block in a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutEntry {
     /// Position of the block in the request.
@@ -339,7 +339,7 @@ pub struct PutEntry {
     pub generation: Generation,
 }
 
-/// Answers some blocks of a put. Several of these frames may answer one put.
+/// The response for some blocks in a put. The response to one put may span several of these frames.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PutDone {
     /// One entry per block, in any order.

@@ -13,7 +13,7 @@ use super::rdma::{FetchBlock, FetchCopy, GetInto, PlacedBlock};
 use super::shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 use crate::limits::FRAME_HEADER_BYTES;
 
-/// The body of a frame.
+/// A frame body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     /// The body of a [`FrameKind::Hello`].

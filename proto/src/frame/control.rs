@@ -1,4 +1,4 @@
-//! Bodies without blocks: the handshake, requests about keys, traces, and the end of a connection.
+//! Bodies without blocks: the handshake, key requests, traces, and connection shutdown.
 
 use super::error::FrameError;
 use super::fields::{FieldReader, put_count, put_retention};
@@ -10,7 +10,7 @@ use crate::ids::{ClusterId, Incarnation, NodeId, TraceId, TraceParent};
 use crate::limits::{BLOCK_BYTES_MAX, GOODBYE_TEXT_BYTES_MAX};
 use crate::retention::{Retention, Tier};
 
-/// First frame of a client.
+/// The first frame that a client sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The oldest version that the client supports.
@@ -37,14 +37,14 @@ impl Hello {
     }
 }
 
-/// Answer of a server that accepts a [`Hello`].
+/// The server's response when it accepts a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelloAck {
     /// The version for the rest of the connection.
     pub version: u16,
     /// The largest block that the node accepts, in bytes.
     pub block_bytes_max: u32,
-    /// The node that answers.
+    /// The responding node.
     pub node_id: NodeId,
     /// The current incarnation of the node.
     pub incarnation: Incarnation,
@@ -86,7 +86,7 @@ impl HelloAck {
 /// The keys of a `Contains`, a `Remove`, a `Demote` or a [`Retain`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeysRequest {
-    /// Milliseconds from receipt after which the caller no longer waits for an answer.
+    /// Milliseconds from receipt after which the caller no longer waits for a response.
     pub deadline_ms: u32,
     /// Up to `CHAIN_BLOCKS_MAX` blocks.
     pub keys: Vec<BlockKey>,
@@ -138,7 +138,7 @@ impl Retain {
     }
 }
 
-/// A set of tiers, one bit for each. The answer to a `Contains` has one set per key.
+/// A set of tiers, one bit for each. A `Contains` response has one set per key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct TierBits(pub u8);
 
@@ -167,7 +167,7 @@ impl TierBits {
     }
 }
 
-/// The results of a `Remove`, a `Demote` or a [`Retain`], in the order of its keys.
+/// The results of a `Remove`, a `Demote` or a [`Retain`], in key order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveReply {
     /// `Ok` if the node had the block, `Miss` if not.
@@ -217,14 +217,14 @@ pub enum TracedOperation {
     Put = 2,
 }
 
-/// Names the trace of a request. It precedes the first frame of the request, and changes nothing about its execution.
+/// Identifies a request's trace. It precedes the request's first frame, and does not affect its execution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestTrace {
     /// The trace.
     pub parent: TraceParent,
     /// The kind of the request.
     pub operation: TracedOperation,
-    /// Number of blocks of the request, at least one. The frames of a put do not state it.
+    /// Number of blocks in the request, at least one. Put frames do not carry this count.
     pub block_count: u16,
 }
 
@@ -258,7 +258,7 @@ impl RequestTrace {
     }
 }
 
-/// The reason why a connection ends.
+/// Why a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[repr(u8)]
 pub enum GoodbyeReason {
@@ -271,7 +271,7 @@ pub enum GoodbyeReason {
     /// The peer violated the protocol.
     #[error("the peer violated the protocol")]
     ProtocolError = 3,
-    /// The limit of connections, or of requests on this connection, is reached.
+    /// The connection limit, or this connection's request limit, is reached.
     #[error("the node has reached its limit of connections or requests")]
     Overloaded = 4,
     /// The node is shutting down.
@@ -315,7 +315,7 @@ impl Classified for GoodbyeReason {
     }
 }
 
-/// The last frame of a connection.
+/// The last frame on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Goodbye {
     /// Why the connection ends.
@@ -325,7 +325,7 @@ pub struct Goodbye {
 }
 
 impl Goodbye {
-    /// Creates the last frame of a connection. A longer `text` is cut at a character boundary to at most
+    /// Creates the last frame on a connection. A longer `text` is cut at a character boundary to at most
     /// `GOODBYE_TEXT_BYTES_MAX` bytes.
     pub fn new(reason: GoodbyeReason, text: &str) -> Self {
         let mut end = text.len().min(GOODBYE_TEXT_BYTES_MAX);
@@ -335,7 +335,7 @@ impl Goodbye {
         Self { reason, text: text[..end].to_owned() }
     }
 
-    /// Returns the explanation for people.
+    /// Returns the human-readable explanation.
     pub fn text(&self) -> &str {
         &self.text
     }

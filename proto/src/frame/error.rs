@@ -4,8 +4,8 @@ use super::kind::FrameKind;
 use super::{VERSION, VERSION_MIN};
 use crate::error::{Classified, ErrorKind};
 
-/// The reason why received bytes are not a valid frame. The caller closes the connection, because its position in the
-/// stream is no longer certain.
+/// Why received bytes are not a valid frame. The caller closes the connection, because its position in the stream is no
+/// longer certain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The bytes do not start with the magic number: the peer is not a data plane of Hearth, or it is a build from
@@ -26,7 +26,7 @@ pub enum FrameError {
     /// The frame kind is not defined in this version.
     #[error("frame kind {0} is unknown")]
     UnknownKind(u8),
-    /// The length of the body is outside the bounds of its kind.
+    /// The body length is outside the bounds for its frame kind.
     #[error("a {kind:?} frame cannot have a body of {len} bytes")]
     BodyLength {
         /// The kind in the header.

@@ -1,4 +1,4 @@
-//! Reader of the fields of a frame body. Each error names the missing or invalid field.
+//! Field reader for frame bodies. Each error names the missing or invalid field.
 
 use super::error::FrameError;
 use super::kind::FrameKind;
@@ -123,8 +123,8 @@ pub(super) fn is_valid_block_len(len: u32) -> bool {
     (1..=BLOCK_BYTES_MAX).contains(&(len as usize))
 }
 
-/// Appends a retention to `out`: the priority, two bytes of padding, and the duration. The duration `u64::MAX` stands for
-/// a retention without end.
+/// Appends a retention to `out`: the priority, two bytes of padding, and the duration. The duration `u64::MAX` means that the
+/// retention never expires.
 pub(super) fn put_retention(out: &mut Vec<u8>, retention: Retention) {
     out.extend_from_slice(&[retention.priority.value(), 0, 0]);
     out.extend_from_slice(&retention.duration_ms.unwrap_or(u64::MAX).to_le_bytes());

@@ -20,7 +20,7 @@ const HEADER_CRC_BYTES: Range<usize> = 28..32;
 /// The part of the header that its checksum covers.
 const CHECKSUMMED_BYTES: Range<usize> = 0..HEADER_CRC_BYTES.start;
 
-/// A frame header, with lengths within the bounds of its kind.
+/// A frame header, with lengths within the bounds for its kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The version of the frame, between [`VERSION_MIN`] and [`VERSION`].
@@ -94,7 +94,7 @@ impl Header {
     }
 }
 
-/// Returns the bytes of one field of a header.
+/// Returns the bytes of one header field.
 fn field_at<const N: usize>(header: &[u8; FRAME_HEADER_BYTES], place: Range<usize>) -> [u8; N] {
     header[place].try_into().expect("the place of a field is as long as its type")
 }

@@ -1,8 +1,8 @@
-//! The kinds of frames, and the bounds of their lengths.
+//! Frame kinds and their length bounds.
 
 use crate::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, FRAME_BODY_BYTES_MAX, GOODBYE_TEXT_BYTES_MAX};
 
-/// The kind of a frame, which determines the schema of its body.
+/// A frame's kind, which determines its body schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -16,7 +16,7 @@ pub enum FrameKind {
     GetBlock = 4,
     /// Client to server: one block to store.
     PutBlock = 5,
-    /// Server to client: the results of some blocks of a put.
+    /// Server to client: the results for some blocks in a put.
     PutDone = 6,
     /// Client to server: asks which blocks the node has.
     Contains = 7,
@@ -26,40 +26,40 @@ pub enum FrameKind {
     Remove = 9,
     /// Server to client: the result for each block.
     RemoveReply = 10,
-    /// Client to server: cancels the request named in the header. The server answers the cancellation of a
-    /// [`FrameKind::GetInto`] with the same frame, after which it writes nothing more to the client's memory.
+    /// Client to server: cancels the request named in the header. The server responds to a cancelled [`FrameKind::GetInto`]
+    /// with the same frame, after which it writes nothing more to the client's memory.
     Cancel = 11,
     /// Both directions, last frame: the reason why the connection ends.
     Goodbye = 12,
-    /// Node to node: a copy of one block to store. The answer is the same as for a put.
+    /// Node to node: a copy of one block to store. The response is the same as for a put.
     CopyBlock = 13,
-    /// Server to client: the position of one block of a get in memory that both ends can access.
+    /// Server to client: the position of one requested block in memory that both ends can access.
     LeasedBlock = 14,
-    /// Client to server: ends leases of such blocks.
+    /// Client to server: returns the leases on blocks in shared memory.
     ReturnLeases = 15,
-    /// Client to server: one block to store, at a position in memory that both ends can access. The answer is the
-    /// same as for a put.
+    /// Client to server: one block to store, at a position in memory that both ends can access. The response is the same as
+    /// for a put.
     OfferBlock = 16,
     /// Client to server: requests blocks, which the node's RDMA device writes to the client's memory.
     GetInto = 17,
     /// Server to client: one block of such a get is in the client's memory.
     PlacedBlock = 18,
-    /// Client to server: one block to store, which the node's RDMA device reads from the client's memory. The answer
-    /// is the same as for a put.
+    /// Client to server: one block to store, which the node's RDMA device reads from the client's memory. The response is the
+    /// same as for a put.
     FetchBlock = 19,
     /// Client to server: the number of payload bytes read since the last report.
     Received = 20,
-    /// Client to server: marks blocks as no longer needed. The answer is a [`FrameKind::RemoveReply`].
+    /// Client to server: marks blocks as no longer needed. The response is a [`FrameKind::RemoveReply`].
     Demote = 21,
     /// Client to server: the trace of the get or put that follows with the same request id.
     Trace = 22,
     /// Node to node: a copy of one block to store, which the receiver's RDMA device reads from the sender's memory. The
-    /// answer is the same as for a put.
+    /// response is the same as for a put.
     FetchCopy = 23,
-    /// Client to server: one block of a put that the node is expected to store already. The answer is the same as for a
-    /// put with a payload.
+    /// Client to server: one block in a put that the node is expected to store already. The response is the same as for a put
+    /// with a payload.
     PutStored = 24,
-    /// Client to server: sets the retention of blocks. The answer is a [`FrameKind::RemoveReply`].
+    /// Client to server: sets the retention of blocks. The response is a [`FrameKind::RemoveReply`].
     Retain = 25,
 }
 
@@ -99,10 +99,10 @@ impl FrameKind {
         Self::ALL.get(index).copied()
     }
 
-    /// Returns the minimum and the maximum length of the body, in bytes. A header with any other length is refused before
-    /// its body is read.
+    /// Returns the minimum and maximum body length, in bytes. A header with any other length is refused before its body is
+    /// read.
     pub const fn body_bytes(self) -> (usize, usize) {
-        // A body with a list has fields of a fixed length, followed by up to `CHAIN_BLOCKS_MAX` elements of equal length.
+        // A body with a list has fixed-length fields, followed by up to `CHAIN_BLOCKS_MAX` equal-length elements.
         match self {
             Self::Hello => (20, 20),
             Self::HelloAck => (40, 74),
@@ -129,7 +129,7 @@ impl FrameKind {
         }
     }
 
-    /// Returns the maximum length of the payload, in bytes.
+    /// Returns the maximum payload length, in bytes.
     pub const fn payload_bytes_max(self) -> usize {
         match self {
             Self::GetBlock | Self::PutBlock | Self::CopyBlock => BLOCK_BYTES_MAX,

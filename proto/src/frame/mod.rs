@@ -1,8 +1,8 @@
-//! Binary frames of the data plane, exchanged by the two ends of a connection between a client and a node.
+//! Binary data-plane frames, exchanged between a client and a node.
 //!
-//! A frame consists of a header of 32 bytes, a body with a fixed schema and, for blocks, the payload. All numbers are
-//! little-endian. Header and body each have a checksum. The checksum of the payload is a field of the body, because
-//! the store computed it when the block was put.
+//! A frame consists of a 32-byte header, a body with a fixed schema and, for blocks, the payload. All numbers are
+//! little-endian. Header and body each have a checksum. The payload checksum is a body field, because the store computed it
+//! when the block was put.
 //!
 //! This module only encodes and decodes. It performs no I/O, keeps no state, and refuses everything that it does not
 //! know (INV-WIRE).

@@ -1,4 +1,4 @@
-//! Bodies for blocks that RDMA devices transfer. They name the positions of blocks in the client's memory.
+//! Frame bodies for RDMA block transfers. They carry the blocks' positions in the client's memory.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -10,7 +10,7 @@ use super::fields::{FieldReader, is_valid_block_len};
 /// The GIDs of both ends of an RDMA connection. With RoCE, a GID is an IP address, mapped to IPv6.
 ///
 /// The node states them inside TLS, and the client compares them with its own before it exposes memory. A host that relays
-/// the handshake between the two has a connection of its own to each, so the addresses differ (INV-CALLER).
+/// the handshake between the two has its own connection to each, so the addresses differ (INV-CALLER).
 ///
 /// *Source*: RFC 5056, "On the Use of Channel Bindings to Secure Channels".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl fmt::Display for RdmaEnds {
     }
 }
 
-/// A part of the client's memory that the node's device may access.
+/// A region in the client's memory that the node's device may access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RemoteMemory {
     /// Address of the first byte.
@@ -81,13 +81,13 @@ impl RemoteMemory {
 
 /// A [`Get`] with a destination for each block.
 ///
-/// Each block is answered by a [`PlacedBlock`] or, if it has no destination, by a [`GetBlock`] with the payload. If
-/// the client cancels the request, the node answers with a cancel frame and writes nothing after it.
+/// The response for each block is a [`PlacedBlock`] or, if the block has no destination, a [`GetBlock`] with the payload. If
+/// the client cancels the request, the node responds with a cancel frame and writes nothing after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GetInto {
     /// The request.
     pub get: Get,
-    /// The destination of each block, in the order of the entries; `None` if its bytes are to follow the answer.
+    /// Each block's destination, in entry order; `None` if its bytes should follow the response.
     pub places: Vec<Option<RemoteMemory>>,
 }
 
@@ -101,8 +101,8 @@ impl GetInto {
     }
 
     pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
-        // The body is a `Get`, followed by one `RemoteMemory` for each of its entries. `Get::read` needs a reader that
-        // ends with the get, so the number of entries is first computed from the length of the body.
+        // The body is a `Get`, followed by one `RemoteMemory` for each of its entries. `Get::read` needs a reader that ends
+        // with the get, so the entry count is first computed from the body length.
         let bytes_after_head = fields.remaining_bytes().saturating_sub(Get::HEAD_BYTES);
         let count = bytes_after_head / (Get::ENTRY_BYTES + RemoteMemory::BYTES);
         let mut get_fields = fields.part(Get::HEAD_BYTES + Get::ENTRY_BYTES * count)?;
@@ -119,10 +119,10 @@ impl GetInto {
     }
 }
 
-/// Answers one block of a [`GetInto`]. The block is at its destination.
+/// The response for one block in a [`GetInto`]. The block is at its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacedBlock(
-    /// Key, generation, length and checksum, as in an answer with a payload. The status is `Ok`.
+    /// Key, generation, length and checksum, as in a response with a payload. The status is `Ok`.
     pub GetBlock,
 );
 
@@ -138,7 +138,7 @@ impl PlacedBlock {
 
 /// One block to store, which the node's device reads from the client's memory.
 ///
-/// The client must not change or free the memory until the put is answered. Every put is answered.
+/// The client must not change or free the memory until the node responds to the put. The node responds to every put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchBlock {
     /// The other fields, as in a put.
@@ -167,7 +167,7 @@ impl FetchBlock {
     }
 }
 
-/// A copy of a block, which another node of the cluster reads from the sender's memory.
+/// A block copy that another cluster node reads from the sender's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchCopy {
     /// Namespace, purpose and rank of the copy.

@@ -1,23 +1,22 @@
-//! Bodies for blocks in memory that both ends can access. They name the position of a block instead of carrying its
-//! bytes.
+//! Frame bodies for blocks in memory that both ends can access. They carry a block's position instead of its bytes.
 
 use super::blocks::{GetBlock, PutBlock};
 use super::error::FrameError;
 use super::fields::{FieldReader, is_valid_block_len, put_count};
 
-/// Answers one block of a get with its position in the memory that the node shares with the client.
+/// The response for one block in a get: its position in the memory that the node shares with the client.
 ///
-/// The client may read the block until it returns the lease, or until `hold_ms` after the deadline of the get,
-/// whichever comes first.
+/// The client may read the block until it returns the lease, or until `hold_ms` after the get's deadline, whichever comes
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasedBlock {
-    /// Key, generation, length and checksum, as in an answer with a payload. The status is `Ok`.
+    /// Key, generation, length and checksum, as in a response with a payload. The status is `Ok`.
     pub block: GetBlock,
     /// Identifies the lease in [`ReturnLeases`].
     pub lease_id: u64,
     /// Offset of the block in the node's shared memory.
     pub offset: u64,
-    /// Milliseconds from the deadline of the get to the end of the lease.
+    /// Milliseconds from the get's deadline until the lease expires.
     pub hold_ms: u32,
 }
 
@@ -68,7 +67,7 @@ impl ReturnLeases {
 
 /// One block to store, which the node copies from memory that the client shares with it.
 ///
-/// The client must not change the bytes until the put is answered.
+/// The client must not change the bytes until the node responds to the put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OfferBlock {
     /// The other fields, as in a put.

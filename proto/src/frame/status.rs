@@ -1,4 +1,4 @@
-//! Result of a request for one block.
+//! Per-block request status.
 
 use crate::error::{Classified, ErrorKind};
 
@@ -17,8 +17,8 @@ pub enum BlockStatus {
     /// The block is longer than the caller's buffer.
     #[error("the block is longer than the caller's buffer")]
     BufferTooSmall = 2,
-    /// The peer, or this end of the connection, has reached its limit of requests or blocks. A client sends a block of a
-    /// durable put again after this answer.
+    /// The peer, or the local end of the connection, has reached its request or block limit. In a durable put, the client
+    /// resends the block after this response.
     #[error("too many requests or blocks are in progress")]
     Overloaded = 3,
     /// The deadline passed before the request was done. Whether a put took effect is unknown.
@@ -45,7 +45,7 @@ pub enum BlockStatus {
     /// The node is shutting down.
     #[error("the node is shutting down")]
     ShuttingDown = 11,
-    /// The connection ended before an answer arrived. Whether a put took effect is unknown.
+    /// The connection closed before a response arrived. Whether a put took effect is unknown.
     #[error("the connection ended before the response arrived")]
     Disconnected = 12,
     /// The copy ranks below the block that the node would evict for it. A put of a client never has this status.

@@ -1,7 +1,7 @@
-//! The name of a cluster, and the label with which a call states the cluster that it is meant for (INV-MEMBER).
+//! Cluster names, and the label with which a call identifies its target cluster (INV-MEMBER).
 //!
-//! Only the id identifies a cluster. The name says whether a cluster with another id was meant to replace it, as when
-//! all its seeds have lost their disks.
+//! Only the id identifies a cluster. The name shows whether a cluster with another id was meant to replace it, as when all
+//! its seeds have lost their disks.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -17,23 +17,23 @@ use crate::hex;
 
 /// Longest name of a cluster.
 const NAME_BYTES_MAX: usize = 64;
-/// Longest part of a derived name that comes from the host of a seed.
+/// Maximum number of bytes that a derived name takes from a seed's host name.
 const HOST_BYTES_MAX: usize = 40;
-/// Bytes of the hash of all seeds that a derived name contains.
+/// Number of seed hash bytes in a derived name.
 const SEEDS_HASH_BYTES: usize = 6;
-/// Header of a call with the cluster that the call is meant for. The refusal of the call repeats the header.
+/// Request header that names the call's target cluster. A refusal echoes the header.
 const WANTED_HEADER: &str = "hearth-cluster";
-/// Header of a refusal with the cluster of the node that has refused.
+/// Response header in which a refusing node names its own cluster.
 const FOUND_HEADER: &str = "hearth-found-cluster";
 
-/// The name of a cluster: 1 to 64 letters, digits, `-`, `_` or `.`. It is fixed when the cluster forms.
+/// A cluster name: 1 to 64 letters, digits, `-`, `_` or `.`. It is fixed when the cluster forms.
 ///
-/// The default value is empty, and stands for a name that is not known.
+/// The default value is empty, and means that the name is unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct ClusterName(String);
 
-/// The id and the name of a cluster.
+/// A cluster's id and name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterLabel {
     /// Identifies the cluster.
@@ -42,7 +42,7 @@ pub struct ClusterLabel {
     pub name: ClusterName,
 }
 
-/// The refusal of a call that has reached a node of another cluster.
+/// The error for a call that reached a node in another cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the address belongs to cluster {found}, not to {wanted}")]
 pub struct WrongCluster {
@@ -53,11 +53,11 @@ pub struct WrongCluster {
 }
 
 impl ClusterName {
-    /// Derives the name of a cluster from its seeds: the addresses, as `host:port`, at which a new node looks for the
-    /// cluster. The name consists of the first host in alphabetical order and a hash of all addresses.
+    /// Derives a cluster name from its seeds: the addresses, as `host:port`, at which a new node looks for the cluster. The
+    /// name consists of the first host in alphabetical order and a hash of all addresses.
     ///
-    /// Nodes with equal seeds derive equal names, whatever the order and the spelling of the addresses. Host names are
-    /// not resolved, because their IP addresses change. Without seeds, the name is unknown.
+    /// Nodes with equal seeds derive equal names, however the addresses are ordered or spelled. Host names are not resolved,
+    /// because their IP addresses change. Without seeds, the name is unknown.
     ///
     /// ```
     /// use hearth_proto::ClusterName;
@@ -130,13 +130,13 @@ impl ClusterLabel {
         Some(Self { id, name: name.parse().unwrap_or_default() })
     }
 
-    /// Adds this label to the metadata of a gRPC call, so that nodes of other clusters refuse the call.
+    /// Adds this label to a gRPC call's metadata, so that nodes in other clusters refuse the call.
     pub fn mark_call(&self, metadata: &mut MetadataMap) {
         metadata.insert(WANTED_HEADER, self.to_header());
     }
 
-    /// Checks that a node of this cluster may execute a gRPC call with this metadata. A call to which [`Self::mark_call`]
-    /// has added no label is accepted by every cluster.
+    /// Checks that a node in this cluster may execute a gRPC call with this metadata. A call to which [`Self::mark_call`] has
+    /// added no label is accepted by every cluster.
     ///
     /// # Errors
     /// `Unavailable` if the call is marked for another cluster. [`WrongCluster::from_status`] reads this status.
@@ -189,8 +189,8 @@ impl WrongCluster {
         Some(Self { found, wanted })
     }
 
-    /// Whether the node's cluster has the name of the caller's cluster. It may then be the replacement of the caller's
-    /// cluster, and a client may switch to it.
+    /// Whether the node's cluster has the same name as the caller's cluster. It may then have replaced the caller's cluster,
+    /// and a client may switch to it.
     pub fn has_same_name(&self) -> bool {
         self.found.name == self.wanted.name
     }

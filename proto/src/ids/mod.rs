@@ -55,7 +55,7 @@ counter! {
 }
 
 impl Incarnation {
-    /// The value with which a get accepts blocks from any incarnation of a node.
+    /// The value with which a get accepts blocks from any node incarnation.
     pub const ANY: Self = Self(0);
 }
 
@@ -85,11 +85,11 @@ impl GroupId {
 }
 
 impl NamespaceId {
-    /// The namespace of callers that show no certificate, or one that names no tenant.
+    /// The namespace for callers that present no certificate, or one that names no tenant.
     pub const DEFAULT: Self = Self(0);
-    /// Name of the default namespace.
+    /// The default namespace's name.
     pub const DEFAULT_NAME: &str = "default";
-    /// The gRPC or HTTP header in which a caller names the namespace of its call.
+    /// The gRPC or HTTP header in which a caller names the call's namespace.
     pub const HEADER: &str = "hearth-namespace";
 }
 
@@ -157,12 +157,12 @@ id_of_16_bytes! {
 }
 
 id_of_16_bytes! {
-    /// Distinguishes clusters with the same id: 16 bytes, chosen anew when a cluster is formed, and when it is
-    /// recovered after the loss of its majority. Nodes of different epochs refuse each other's messages.
+    /// Distinguishes clusters with the same id: 16 bytes, regenerated when a cluster is formed, and when it is recovered
+    /// after losing its majority. Nodes in different epochs refuse each other's messages.
     ///
     /// The first epoch equals the cluster id unless an operator chose that id.
     ///
-    /// *Shapes*: six bytes with the time of the formation, big-endian, then ten random bytes. Older clusters sort first.
+    /// *Shapes*: six bytes with the formation time, big-endian, then ten random bytes. Older clusters sort first.
     ClusterEpoch, "a cluster epoch"
 }
 
@@ -183,11 +183,11 @@ impl ClusterEpoch {
 }
 
 id_of_16_bytes! {
-    /// Identifies a request in the logs and traces of engines, clients and nodes. It is the trace id of W3C Trace Context.
+    /// Identifies a request in the logs and traces of engines, clients and nodes. It is the W3C Trace Context trace id.
     TraceId, "a trace id"
 }
 
-/// The trace that a call belongs to. Its text form is the value of the header `traceparent`.
+/// The trace that a call belongs to. Its text form is the `traceparent` header value.
 ///
 /// *Source*: W3C Trace Context, section 3.2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -205,7 +205,7 @@ impl TraceParent {
     const INVALID_VERSION: u8 = 0xff;
     /// The flag of a trace that the caller records.
     const SAMPLED_FLAG: u8 = 1;
-    /// Name of the header in HTTP and gRPC.
+    /// The header name in HTTP and gRPC.
     pub const HEADER: &str = "traceparent";
     /// The span id of a caller that only has an id and records no spans. The receiver then decides about sampling.
     pub const NO_SPAN: [u8; 8] = [0xff; 8];

@@ -1,18 +1,18 @@
-//! The nesting of the protobuf messages, with which a server counts the fields of a request before it decodes them.
+//! Protobuf message nesting, which a server uses to count a request's fields before it decodes them.
 //!
 //! The build script generates two tables, in which a message type is an index:
 //!
-//! - `NESTED_TYPES` has a row for each message type, with the number and the type of each field that is a message.
-//! - `REQUEST_TYPES` has the path and the request type of each gRPC call.
+//! - `NESTED_TYPES` has a row for each message type, with each nested message field's number and type.
+//! - `REQUEST_TYPES` has each gRPC call's path and request type.
 
 include!(concat!(env!("OUT_DIR"), "/schema.rs"));
 
-/// The type of a protobuf message.
+/// A protobuf message type.
 #[derive(Clone, Copy, Debug)]
 pub struct MessageType(usize);
 
 impl MessageType {
-    /// Returns the type of the requests of a gRPC call such as `/hearth.v1.Pool/OfferBlocks`, if Hearth defines it.
+    /// Returns the request type for a gRPC call such as `/hearth.v1.Pool/OfferBlocks`, if Hearth defines it.
     pub fn of_request(path: &str) -> Option<Self> {
         let (_, request_type) = REQUEST_TYPES.iter().find(|(call_path, _)| *call_path == path)?;
         Some(Self(*request_type))

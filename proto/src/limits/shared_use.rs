@@ -1,12 +1,12 @@
-//! The rule by which namespaces share a limit of the router (INV-TENANT).
+//! The rule by which namespaces share a router limit (INV-TENANT).
 //!
-//! One namespace alone may use the whole limit. Beyond the limit there is a reserve of the same size, of which each
-//! namespace with little use may take a part. A few greedy namespaces therefore cannot exclude the others.
+//! One namespace alone may use the whole limit. Beyond the limit there is a reserve of the same size, from which each
+//! low-usage namespace may take a part. A few greedy namespaces therefore cannot exclude the others.
 
 /// Number of parts into which the reserve is divided.
 const RESERVE_PARTS: usize = 16;
 
-/// The use of a resource that all namespaces share, in bytes or in entries.
+/// Usage of a resource that all namespaces share, in bytes or in entries.
 #[derive(Clone, Copy, Debug)]
 pub struct SharedUse {
     /// The use by one namespace.

@@ -1,4 +1,4 @@
-//! Limits of time that several crates share, with the base values from which other timeouts are derived.
+//! Time limits that several crates share, with the base values from which other timeouts are derived.
 //!
 //! A crate derives its own timeouts from these, or asserts its relation to them. `docs/internals/raft.md` has an overview.
 
@@ -6,20 +6,21 @@ use std::time::Duration;
 
 // Calls
 
-/// Deadline of a client call for which the caller states none. It leaves time to try another node after one that accepts
-/// no connection.
+/// Default deadline for a client call that does not specify one. It leaves time to try another node after one that accepts no
+/// connection.
 pub const CALL_DEADLINE_MS_DEFAULT: u64 = 2_000;
-/// Longest deadline of a call. Nodes shorten longer ones, so that a caller cannot occupy their resources without end.
+/// Maximum call deadline. Nodes shorten longer ones, so that a caller cannot occupy their resources indefinitely.
 pub const CALL_DEADLINE_MS_MAX: u64 = 600_000;
 /// How far beyond its deadline a call may return (INV-DEADLINE). In this time a put releases the caller's memory.
 pub const DEADLINE_GRACE_MS: u64 = 50;
-/// Timeout of a call between Hearth's own processes that transfers no blocks and commits nothing. A node works this long
-/// on a call that states no deadline.
+/// Timeout for a call between Hearth's own processes that transfers no blocks and commits nothing. A node works this long on
+/// a call that has no deadline.
 pub const PEER_CALL_TIMEOUT: Duration = Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
 /// Pause before a client uses a node again after it failed, so that its calls do not each wait for that node. The pause
 /// doubles with each further failure.
 pub const BREAKER_PAUSE_MS_MIN: u64 = 100;
-/// Steps in which clients resume their calls to a store that was unresponsive. Each step doubles the share of calls.
+/// Number of steps in which clients resume their calls to a store that was unresponsive. Each step doubles the share of
+/// calls.
 pub const CLIENT_RAMP_STEPS: u32 = 3;
 /// Duration of each step in which a client resumes its calls to a store that was unresponsive. Without the steps, a store
 /// that has just started would be overloaded.
@@ -30,18 +31,19 @@ const _: () =
 
 // Connections
 
-/// Longest time without progress in the middle of a frame, a request or a message, on any port. A peer that stops there
-/// would otherwise keep its memory or its permit for ever (INV-BOUND).
+/// Longest time without progress in the middle of a frame, a request or a message, on any port. A peer that stops there would
+/// otherwise keep its memory or its permit forever (INV-BOUND).
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Silence on an HTTP/2 connection after which an end sends a ping. Without pings, a connection that a network partition
-/// has cut would stay open for ever. A server closes the connection if the answer takes another interval.
+/// Idle time on an HTTP/2 connection after which either end sends a ping. Without pings, a connection that a network
+/// partition has cut would stay open forever. A server closes the connection if no response arrives within another interval.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time for the answer to a caller's ping, after which the caller closes the connection. It gives up sooner than a
-/// server, because its calls wait meanwhile.
+/// Timeout for the response to a caller's ping, after which the caller closes the connection. A caller gives up sooner than a
+/// server, because its calls are waiting meanwhile.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for the handshake of a new data-plane connection. A silent peer would otherwise keep its connection's slot.
+/// Handshake timeout for a new data-plane connection. A silent peer would otherwise keep its connection's slot.
 pub const HANDSHAKE_MS_MAX: u64 = 2_000;
-/// Pause of a listener after the system ran out of file descriptors. An immediate attempt would fail again, in a busy loop.
+/// How long a listener pauses after the system runs out of file descriptors. An immediate attempt would fail again, in a busy
+/// loop.
 pub const ACCEPT_PAUSE_MS: u64 = 50;
 /// How long a put may wait for a slot. The server reads none of the frames behind the put during this time.
 pub const SLOT_WAIT_MS_MAX: u64 = 250;
@@ -63,11 +65,11 @@ const _: () = {
 pub const RDMA_RESOLVE_MS_MAX: u64 = 2_000;
 /// Timeout for an RDMA connection. It can be long, because calls use TCP until the connection is established.
 pub const RDMA_CONNECT_MS_MAX: u64 = 10_000;
-/// A client's pause of an RDMA route after its first failure; doubles with each failure. Calls use another route or TCP
-/// in the meantime.
+/// How long a client avoids an RDMA route after its first failure; the pause doubles with each failure. Calls use another
+/// route or TCP in the meantime.
 pub const RDMA_ROUTE_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// How long a process reuses the list of its RDMA ports, and the routes that it has chosen from them. The links of a host
-/// can change, but reading the list takes milliseconds, and a client needs it for every node.
+/// How long a process reuses its RDMA port list, and the routes that it has chosen from them. A host's links can change, but
+/// reading the list takes milliseconds, and a client needs it for every node.
 pub const RDMA_PORTS_AGE_MAX: Duration = Duration::from_secs(30);
 
 const _: () = assert!(
@@ -77,23 +79,23 @@ const _: () = assert!(
 
 // Elections and failure detection
 
-/// Default of the longest Raft election timeout. A new leader is elected after at most twice this time and one round of votes,
-/// unless the first round fails. The check `failover` of `hearth-chaos run` measures less than a second.
+/// Default maximum Raft election timeout. A new leader is elected after at most twice this time and one voting round, unless
+/// the first round fails. The check `failover` of `hearth-chaos run` measures less than a second.
 pub const RAFT_ELECTION_MS_MAX: u64 = 400;
-/// Interval of the Raft leader's heartbeat, with the default election timeout. openraft ignores an answer that takes
-/// longer than the interval, so a shorter one would make a busy leader lose its lease.
+/// Raft leader heartbeat interval, with the default election timeout. openraft ignores a response that takes longer than the
+/// interval, so a shorter one would make a busy leader lose its lease.
 pub const RAFT_HEARTBEAT_MS: u64 = RAFT_ELECTION_MS_MAX / 4;
 /// Time without a heartbeat after which the control leader declares a node down. Until then, lookups still name its
 /// blocks: a get from it is at worst a miss (INV-HARMLESS), and never returns wrong bytes (INV-FENCE).
 pub const NODE_DOWN_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 15 / 2;
-/// Timeout of one attempt to commit a command. An attempt includes the wait for a leader, so it outlasts an election.
+/// Timeout for one attempt to commit a command. An attempt includes the wait for a leader, so it outlasts an election.
 pub const PROPOSE_ATTEMPT_MS: u64 = 5_000;
 /// Default time that an unreachable node has to return before its replicas are copied again. It covers a restart, after
 /// which the blocks on disk are available again. It counts from when the node is declared down, and therefore need not
 /// grow with the election timeout.
 pub const REPAIR_GRACE_MS: u64 = 10_000;
-/// Default time for which a directory node must be down before another node receives a copy of the directory in its
-/// place. Its vote moves much earlier, to a node that has a copy already.
+/// Default time for which a directory node must be down before another node receives a copy of the directory in its place. It
+/// is replaced as a voter much earlier, by a node that already has a copy.
 pub const REPLACE_DOWN_AFTER_MS: u64 = 60_000;
 
 const _: () = {
@@ -111,11 +113,11 @@ const _: () = {
 
 // Reports between nodes
 
-/// Timeout of resolving one seed, and of asking one address. A silent address delays a node's start, or a whole round of
+/// Timeout for resolving one seed, and for querying one address. A silent address delays a node's start, or a whole round of
 /// calls, by this time.
 pub const SEED_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the call of a member shows that its cluster exists. The time covers two rounds with silent seeds. A member's
-/// report that it lacks file descriptors expires after the same time.
+/// How long a member's call counts as evidence that its cluster exists. The time covers two rounds with silent seeds. A
+/// member's report that it is out of file descriptors expires after the same time.
 pub const SEED_CALL_VALID: Duration = Duration::from_secs(10);
 /// Longest interval for which a node's changes wait to fill a report to the directory. Only large clusters reach it. An
 /// announcement keeps a new block visible meanwhile.
@@ -123,32 +125,32 @@ pub const REPORT_LINGER_MAX: Duration = Duration::from_secs(1);
 
 // Lifetimes of replicated state and of reservations
 
-/// Longest duration of a retention that ends: a leap year. A retention that must last longer has no end.
+/// Maximum duration of a finite retention: a leap year. A retention that must last longer never expires.
 pub const RETENTION_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// Shortest lifetime of a pin. Each renewal is a commit, and so is the expiry.
+/// Minimum pin TTL. Each renewal is a commit, and so is the expiry.
 pub const PIN_TTL_MS_MIN: u64 = 1_000;
-/// Shortest lifetime of a claim. Each renewal is a commit, and so is the expiry.
+/// Minimum claim TTL. Each renewal is a commit, and so is the expiry.
 pub const CLAIM_TTL_MS_MIN: u64 = 100;
 /// Time after its last registration at which a layout expires. A cache has long replaced its blocks by then.
 pub const LAYOUT_LIFETIME_MS: u64 = 90 * 86_400_000;
-/// Lifetime of a reservation for which the request states none. If the end of a request is never reported, the request
-/// counts as load of its worker for this long.
+/// Default reservation lifetime, if the request does not specify one. If a request's completion is never reported, the
+/// request counts towards its worker's utilization for this long.
 pub const RESERVATION_MS_DEFAULT: u64 = 600_000;
 
 // Files and logs
 
-/// Interval at which a process checks whether its files with settings and certificates have changed. It is about the
-/// delay of a change. Without it, every TLS handshake would read the files.
+/// Interval at which a process checks whether its configuration and certificate files have changed. A change takes effect
+/// after about this time. Without the interval, every TLS handshake would read the files.
 pub const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Events that one statement in the source code may log at once, such as one for each drive or node.
+/// Number of events that one log statement may emit in a burst, such as one for each drive or node.
 pub const LOG_BURST: u32 = 20;
-/// Interval of a statement's events after its burst. A lasting fault stays visible, and writes 17,000 lines in a day.
+/// Interval between a log statement's events after its burst. A lasting fault stays visible, and writes 17,000 lines a day.
 pub const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Shortest time between two equal warnings whose cause is outside the process and recurs all the time, such as a peer
-/// with a wrong certificate or an unavailable collector of traces.
+/// Shortest time between two identical warnings whose cause is outside the process and recurs all the time, such as a peer
+/// with a wrong certificate or an unavailable trace collector.
 pub const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 // Blocks
 
-/// Highest maximum age of a namespace: 30 days. A store does not measure a longer downtime.
+/// Upper limit for a namespace's maximum block age: 30 days. A store does not measure a longer downtime.
 pub const BLOCK_AGE_MS_MAX: u64 = 30 * 86_400_000;

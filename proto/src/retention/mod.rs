@@ -1,4 +1,4 @@
-//! Storage tiers, acknowledgement levels and retention of blocks, and their ranks.
+//! Storage tiers, acknowledgement levels, block retention and eviction ranks.
 
 mod rank;
 mod urgency;
@@ -10,7 +10,7 @@ pub use self::urgency::Urgency;
 use crate::ids::IdError;
 use crate::router;
 
-/// The kind of storage in which a replica is. A faster tier compares as less than a slower one.
+/// The kind of storage that holds a replica. A faster tier compares as less than a slower one.
 ///
 /// Code that depends on the tier names every variant, so that a new tier is a compile error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
@@ -42,7 +42,7 @@ impl Tier {
         }
     }
 
-    /// Returns whether a replica in this tier survives a restart of its node.
+    /// Returns whether a replica in this tier survives a node restart.
     pub const fn is_durable(self) -> bool {
         match self {
             Self::Nvme => true,
@@ -154,7 +154,7 @@ impl Default for Priority {
     }
 }
 
-/// What a block is to its prompt, which decides when the block is written to a drive.
+/// A block's role in its prompt, which determines when the block is written to a drive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BlockKind {
     /// A block that later prompts can share. It is written in the order of its depth.
@@ -167,14 +167,14 @@ pub enum BlockKind {
 }
 
 impl BlockKind {
-    /// Bits of a put's field `depth` that have the depth of a snapshot. The highest byte has its kind.
+    /// Number of bits in a put's `depth` field that hold a snapshot's depth. The highest byte holds its kind.
     const DEPTH_BITS: u32 = 24;
     const DEPTH_MAX: u32 = (1 << Self::DEPTH_BITS) - 1;
     const DUE_TAG: u32 = 0x80;
     const TRANSIENT_TAG: u32 = 0x81;
 
-    /// Returns the field `depth` of a put frame for a block of this kind. A node of 0.1.0 takes a snapshot for the
-    /// deepest block of its chain.
+    /// Returns the put frame's `depth` field for a block of this kind. A 0.1.0 node treats a snapshot as the deepest block in
+    /// its chain.
     pub fn pack_depth(self, depth: u32) -> u32 {
         let tag = match self {
             Self::Segment => 0,
@@ -184,7 +184,7 @@ impl BlockKind {
         tag << Self::DEPTH_BITS | depth.min(Self::DEPTH_MAX)
     }
 
-    /// Returns the kind and the depth in the field `depth` of a put frame.
+    /// Returns the kind and the depth from a put frame's `depth` field.
     pub fn unpack_depth(field: u32) -> (Self, u32) {
         match field >> Self::DEPTH_BITS {
             Self::DUE_TAG => (Self::DueSnapshot, field & Self::DEPTH_MAX),

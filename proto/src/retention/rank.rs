@@ -1,9 +1,9 @@
-//! The rank of a block, and the purposes for which nodes send each other copies.
+//! A block's eviction rank, and the purposes for which nodes send each other copies.
 
 use super::{Priority, Retention};
 use crate::v1::{BlockRank, EvictionQueue};
 
-/// Why a node sends a copy of a block to another node. Transfers for an earlier purpose in this list go first.
+/// Why a node sends a block copy to another node. Transfers for an earlier purpose in this list go first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CopyPurpose {
@@ -35,7 +35,7 @@ impl CopyPurpose {
 }
 
 impl BlockRank {
-    /// Creates the rank of a block, which is its place in the order of eviction. The block is in the eviction queue
+    /// Creates a block's eviction rank, which is its position in the eviction order. The block is in the eviction queue
     /// `queue`, and was last used `idle_ms` ago. `retention` has the duration that remains from now on.
     pub fn new(retention: Retention, queue: EvictionQueue, idle_ms: u64) -> Self {
         Self {
@@ -48,7 +48,7 @@ impl BlockRank {
         }
     }
 
-    /// Returns the time of the block's first put, on a clock that shows `now_us`.
+    /// Returns the block's first put time, on a clock that shows `now_us`.
     pub fn created_us(&self, now_us: u64) -> u64 {
         now_us.saturating_sub(self.age_ms.saturating_mul(1_000))
     }

@@ -1,4 +1,4 @@
-//! Urgency of gets.
+//! Urgency levels for gets.
 
 use crate::router;
 

@@ -1,7 +1,7 @@
-//! JSON forms of the router's messages, where they differ from the protobuf types, and the size of parsed JSON.
+//! JSON encodings for router messages, where they differ from the protobuf types, and the size of parsed JSON.
 //!
-//! Hashes may be signed or unsigned numbers, or text, because some languages lose the last digits of large numbers.
-//! Bytes are hexadecimal text, and enum values are names.
+//! Hashes may be signed or unsigned numbers, or text, because some languages lose precision on large numbers. Bytes are
+//! hexadecimal text, and enum values are names.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,12 +10,11 @@ use serde::de::{self, Deserializer, SeqAccess, Visitor};
 use serde::ser::Serializer;
 use serde::{Deserialize, Serialize};
 
-/// Returns an upper bound for the number of values in a JSON text, without allocating memory. A value of two bytes can
-/// take a hundred times as much memory once it is parsed, so every parser of untrusted JSON limits this number first
-/// (INV-BOUND).
+/// Returns an upper bound for the number of values in a JSON text, without allocating memory. A two-byte value can take a
+/// hundred times as much memory once it is parsed, so every parser of untrusted JSON limits this number first (INV-BOUND).
 ///
-/// `number_list` names one list of numbers, by its depth and its key. These numbers need not be counted, because the
-/// caller parses them into a compact vector. The keys of the outermost object have depth 1.
+/// `number_list` names one list of numbers, by its depth and its key. These numbers need not be counted, because the caller
+/// parses them into a compact vector. The outermost object's keys have depth 1.
 pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
     /// A quick estimate below this value is returned as it is, because so few values are not worth the slower count.
     const ESTIMATE_MAX: usize = 1 << 15;
@@ -28,8 +27,8 @@ pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
     count_separators_of_values(json, number_list) + 1
 }
 
-/// Counts the bytes `,`, `[` and `{` in a JSON text, also those inside strings. This is a quick overestimate of the
-/// number of values.
+/// Counts the bytes `,`, `[` and `{` in a JSON text, also those inside strings. This is a quick overestimate of the value
+/// count.
 fn count_all_separators(json: &[u8]) -> usize {
     // The compiler vectorises the inner loop, because it has no branches and counts in one byte. A chunk is too short to
     // overflow that byte.
@@ -51,7 +50,7 @@ fn count_separators_of_values(json: &[u8], number_list: Option<(usize, &str)>) -
     let number_list = number_list.map(|(depth, key)| (depth, key.as_bytes()));
     let mut count = 0;
     let mut depth = 0_usize;
-    // The latest string since the last separator. Before a bracket, it is the key of the value that begins there.
+    // The latest string since the last separator. Before a bracket, it is the key of the value that starts there.
     let mut key: &[u8] = &[];
     let mut position = 0;
     while let Some(&byte) = json.get(position) {
@@ -81,7 +80,7 @@ fn count_separators_of_values(json: &[u8], number_list: Option<(usize, &str)>) -
     count
 }
 
-/// Returns the position of the quote that ends the string whose text begins at `start`, or else the length of `json`.
+/// Returns the position of the quote that ends the string whose text starts at `start`, or else the length of `json`.
 fn find_closing_quote(json: &[u8], start: usize) -> usize {
     let mut position = start;
     while let Some(&byte) = json.get(position) {
@@ -95,8 +94,8 @@ fn find_closing_quote(json: &[u8], start: usize) -> usize {
     json.len()
 }
 
-/// Returns the number of bytes at the start of `json` that are digits, commas or white space. The caller skips them, as
-/// the content of a list of numbers.
+/// Returns the number of bytes at the start of `json` that are digits, commas or white space. The caller skips them, as the
+/// content of a number list.
 fn leading_numbers_len(json: &[u8]) -> usize {
     // The last pattern matches the space and all control characters.
     json.iter().take_while(|byte| matches!(byte, b'0'..=b'9' | b',' | ..=b' ')).count()
@@ -106,7 +105,7 @@ fn leading_numbers_len(json: &[u8]) -> usize {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hash64(pub u64);
 
-/// A text that is not a 64-bit hash.
+/// A string that is not a 64-bit hash.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a 64-bit hash: write a decimal number, or a hexadecimal number that starts with 0x")]
 pub struct Hash64Error(String);
@@ -203,7 +202,7 @@ pub(crate) mod hex_bytes {
     }
 }
 
-/// Serializes a list of byte strings as a list of hexadecimal texts.
+/// Serializes a list of byte strings as a list of hexadecimal strings.
 pub(crate) mod hex_list {
     use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! Text formats of values.
+//! Text formats for values.
 
 pub mod hex;
 pub mod json;

@@ -1,12 +1,12 @@
-"""The settings of an engine that are part of its layout: all of them, except those known to be harmless (INV-SAME).
+"""The engine settings that go into a layout: all except those known to be harmless (INV-SAME).
 
-Each adapter has a file `classification.toml` with the names of its engine's settings and environment variables:
+Each adapter has a `classification.toml` file that lists its engine's settings and environment variables:
 
     [[harmless]]   settings that change at most the rounding of a block, with the `reason`; omitted from the layout
     [[relevant]]   settings whose values are in the layout and in the log
     [[private]]    relevant settings that may contain a secret; only a digest of the value is used
 
-A name may be a pattern of `fnmatch`. A setting that is in no list is treated like a private one.
+A name may be an `fnmatch` pattern. A setting that is in no list is treated like a private one.
 """
 
 import dataclasses
@@ -25,13 +25,13 @@ from .weights import digest_of
 SHOWN_CHARACTERS_MAX = 100
 """A longer value is replaced by its digest."""
 FILE_BYTES_MAX = 64 << 20
-"""Limit of a file whose content is part of a setting. The engine's start waits while it is read."""
+"""Maximum size of a file whose content is part of a setting. Reading it delays engine startup."""
 DEPTH_MAX = 16
-"""Limit of the nesting of a value, which may refer to itself."""
+"""Maximum nesting depth, because a value may refer to itself."""
 
 
 class Classification:
-    """Classifies the settings of one engine as harmless, relevant or private, and converts them to traits of its layout."""
+    """Classifies an engine's settings as harmless, relevant or private, and converts them to layout traits."""
 
     def __init__(self, file: Path, harmless: Sequence[str] = ()) -> None:
         """Reads a `classification.toml`. `harmless` are further names that the operator has declared harmless."""
@@ -80,10 +80,10 @@ class Classification:
                 yield name, value
 
     def traits(self, settings: Iterable[tuple[str, Any]]) -> dict[str, str]:
-        """Converts pairs of a setting's name and value to traits, the texts that become part of the layout.
+        """Converts (name, value) setting pairs to traits, the strings that become part of the layout.
 
-        The result is sorted by name. Settings that are harmless or `None` are omitted. A path of a file is followed by the
-        digest of its content.
+        The result is sorted by name. Settings that are harmless or `None` are omitted. A file path is followed by the file's
+        content digest.
         """
         traits = {}
         for name, value in settings:
@@ -109,7 +109,7 @@ class Classification:
 
 def _describe_file(value: Any) -> str:
     """Returns a text with the digest of the file that a setting names; empty if it names none, or a large one."""
-    # A word such as `auto` is no path, even if the working folder has such a file.
+    # A word such as `auto` is not a path, even if the working directory has such a file.
     if not isinstance(value, str | PurePath) or not re.search("[./]", str(value)):
         return ""
     try:
@@ -123,7 +123,7 @@ def _describe_file(value: Any) -> str:
 
 
 def _names_in(groups: list[dict[str, Any]]) -> list[str]:
-    """Returns the names in all groups of one class of a `classification.toml`."""
+    """Returns the names in all groups of one `classification.toml` class."""
     return [name for group in groups for name in group["names"]]
 
 
@@ -136,10 +136,10 @@ def _any_of(patterns: Sequence[str]) -> re.Pattern[str]:
 
 
 def _plain(value: Any, depth: int) -> Any:
-    """Converts the value of a setting to a value that JSON can represent, up to `depth` levels of nesting.
+    """Converts a setting's value to a JSON-compatible value, nested at most `depth` levels deep.
 
-    Different values stay different, so that engines never share blocks by mistake. At worst the result contains the address of an
-    object, and then differs in every process.
+    Different values stay different, so that engines never share blocks by mistake. At worst the result contains an object's
+    address, and then differs in every process.
     """
     # This test is first, because the member of an enum may also be an `int` or a `str`.
     if isinstance(value, enum.Enum):
@@ -157,7 +157,7 @@ def _plain(value: Any, depth: int) -> Any:
 
 
 def _plain_container(value: Any, depth: int) -> Any:
-    """Converts the members of a collection or of an object with `_plain`. A value without members becomes its `repr`."""
+    """Converts the members of a collection or object with `_plain`. A value without members becomes its `repr`."""
     if isinstance(value, Mapping):
         return {str(key): _plain(each, depth - 1) for key, each in value.items()}
     if isinstance(value, Set):

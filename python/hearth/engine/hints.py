@@ -1,4 +1,4 @@
-"""Hints about the blocks of a request, in the envelope `kv_hints` of vLLM and SGLang.
+"""Hints about a request's blocks, carried in vLLM's and SGLang's `kv_hints` envelope.
 
 The envelope is common to both engines, but payloads are not standardised yet. Hearth's are described in
 `docs/reference/hints.md`. Hints are optional: an invalid one is reported once and ignored.
@@ -27,11 +27,11 @@ log = logging.getLogger("hearth")
 
 PRIORITY_MAX = 100
 DURATION_MS_MAX = 366 * 24 * 3_600_000
-"""Limit of a retention time in Hearth. It equals `RETENTION_MS_MAX` of the protocol."""
+"""Maximum retention time. Equals the protocol's `RETENTION_MS_MAX`."""
 DELAY_MS_MAX = 3_600_000
 """Limit of a hint's delay, during which the hint counts against `TASKS_MAX`."""
 PIN_MS_DEFAULT = 300_000
-"""Duration of a pin whose hint has none. Unlike a priority, a pin must end."""
+"""Pin duration if the hint specifies none. Unlike a priority, a pin must expire."""
 LIMITS = {
     "token_start": 1 << 31,
     "token_end": 1 << 31,
@@ -47,11 +47,11 @@ LOAD_ACTION = "hearth.load"
 """The action with the urgency of the request's own reads. The others concern the time after the request."""
 Urgency = Literal["normal", "urgent", "background"]
 HINTS_MAX = 64
-"""Limit of the hints of a request, because each step of the engine compares their ranges with its blocks."""
+"""Maximum hints per request, because each engine step compares their ranges with the request's blocks."""
 TASKS_MAX = 1_024
-"""Limit of hints of finished requests that are not executed yet."""
+"""Maximum pending hints from finished requests."""
 REMEMBERED_BLOCKS_MAX = 2_048
-"""Limit of the last blocks of a request that are compared with those of the next one."""
+"""Maximum trailing blocks of a request that are compared with the next request's blocks."""
 REMEMBERED_BYTES_MAX = 64 << 20
 """Limit of the memory for those keys. It is enough for 1,000 long sessions on one engine, and more short ones."""
 REQUEST_BYTES = 256
@@ -59,11 +59,11 @@ REQUEST_BYTES = 256
 PROBLEMS_MAX = 256
 """Limit of different problems that are reported."""
 POLL_SECONDS = 0.1
-"""Interval at which a hint checks for its blocks and for the end of its jobs. It polls, because all hints share one thread."""
+"""Interval at which a hint checks for its blocks and for job completion. It polls, because all hints share one thread."""
 
 
 class Action(Protocol):
-    """An action in the envelope of an engine."""
+    """An action in an engine's hint envelope."""
 
     action_type: str
     action_version: str
@@ -71,14 +71,14 @@ class Action(Protocol):
 
 
 class Envelope(Protocol):
-    """The hints of a request."""
+    """A request's hints."""
 
     actions: Sequence[Action]
 
 
 @dataclass(frozen=True)
 class Retention:
-    """The retention options of a put."""
+    """Retention options for a put."""
 
     priority: int = PRIORITY_DEFAULT
     duration_ms: int | None = None
@@ -86,29 +86,29 @@ class Retention:
 
 @dataclass(frozen=True)
 class Hint:
-    """What to do with the blocks of a range of tokens."""
+    """An action to apply to the blocks in a token range."""
 
     action: str
     token_start: int = 0
     token_end: int | None = None
-    """End of the range; `None` for that of the answer."""
+    """End of the range; `None` for the end of the response."""
     priority: int = PRIORITY_DEFAULT
     duration_ms: int | None = None
     delay_ms: int = 0
-    """Time after the end of the request, such as the expected one of a tool."""
+    """Delay after the request finishes, such as a tool call's expected duration."""
     node: int | None = None
     tier: Literal["host", "nvme"] = "host"
     request: str | None = None
-    """Name of the request, for a hint of the one that continues it."""
+    """The request's name, which a follow-up request's hint can refer to."""
     previous: str | None = None
-    """Name of the request that this one continues. Only its blocks that this one lacks are demoted."""
+    """Name of the request that this one continues. Only its blocks that are missing from this request are demoted."""
 
     def blocks(self, block_tokens: int, origin: int = 0) -> slice:
         """Returns the positions of the prompt's blocks to which the hint applies, counted from the block `origin`.
 
-        `retain` applies to the blocks that end in its range, as in the router: the key of a block depends on all of its tokens,
-        so one that ends later is of no use to another prompt with the retained prefix. `demote` applies to the blocks that begin
-        in its range, and the other actions to all that have one of its tokens.
+        `retain` applies to the blocks that end in its range, as in the router: a block's key depends on all its tokens, so a
+        block that ends later is useless to another prompt with the retained prefix. `demote` applies to the blocks that start
+        in its range, and the other actions to all blocks that overlap it.
         """
         first = _divide_up(self.token_start, block_tokens) if self.action == "demote" else self.token_start // block_tokens
         first = max(0, first - origin)
@@ -120,10 +120,10 @@ class Hint:
 
 @dataclass(frozen=True)
 class SparseBlocks:
-    """Describes a kind of blocks that exists for few of a request's keys, such as snapshots."""
+    """Describes a block kind, such as snapshots, that exists for only a few of a request's keys."""
 
     first_parts: AdapterClient
-    """The client for the first part of these blocks, which finds out which of them are stored."""
+    """The client for these blocks' first part, used to look up which ones are stored."""
     awaited: list[bytes]
     """The keys of such blocks that the request has saved. Its hints wait until the last one is stored."""
     first_block: int = 0
@@ -131,9 +131,9 @@ class SparseBlocks:
 
 
 def envelope_of(value: Any) -> Envelope | None:
-    """Converts a JSON value, such as a parameter of a request, to an envelope of hints.
+    """Converts a JSON value, such as a request parameter, to a hint envelope.
 
-    Logs a warning and returns `None` if the value does not have the form of an envelope.
+    Logs a warning and returns `None` if the value is not a well-formed envelope.
     """
     try:
         actions = [
@@ -151,7 +151,7 @@ def envelope_of(value: Any) -> Envelope | None:
 
 
 class Hints:
-    """The valid hints of a request."""
+    """A request's valid hints."""
 
     def __init__(self, envelope: Envelope | None) -> None:
         self._hints: list[Hint] = []
@@ -169,7 +169,7 @@ class Hints:
     def urgency(self, vllm_priority: int) -> Urgency:
         """Returns the urgency of the request's loads.
 
-        The request's hint `hearth.load` decides. Without that hint, vLLM's priority of the request does: the default is 0, and a
+        The request's `hearth.load` hint decides. Without that hint, vLLM's request priority does: the default is 0, and a
         lower number is more urgent.
         """
         if self._urgency is not None:
@@ -223,7 +223,7 @@ class Hints:
             return
 
         try:
-            # Each range is a hint of its own, whose values replace those of the payload.
+            # Each range is a separate hint, whose values override the payload's.
             ranges = action.payload.get("ranges") or [{}]
             # One hint beyond the limit is read, so that the constructor notices that there are too many.
             self._hints += [_read_hint(name, action.payload | values) for values in islice(ranges, HINTS_MAX + 1)]
@@ -232,9 +232,9 @@ class Hints:
 
 
 def _retention_of(block: int, retained: list[tuple[Hint, slice]]) -> Retention:
-    """Returns the retention of the block at position `block`: that of the last hint that includes it, or else the default.
+    """Returns the retention of the block at position `block`: the last hint that covers it wins, or else the default applies.
 
-    `retained` has each `retain` hint with the positions of its blocks.
+    `retained` pairs each `retain` hint with its block positions.
     """
     for hint, blocks in reversed(retained):
         is_before_end = blocks.stop is None or block < blocks.stop
@@ -248,7 +248,7 @@ def _divide_up(dividend: int, divisor: int) -> int:
 
 
 def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
-    """Returns the hint that the payload of an action describes. Unknown keys are ignored.
+    """Returns the hint that an action's payload describes. Unknown keys are ignored.
 
     Raises:
         ValueError: A value is out of range.
@@ -270,7 +270,7 @@ def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
 
 
 class ScheduledTask(NamedTuple):
-    """The execution of one hint, which waits for its next step. Tasks are ordered by the time of that step."""
+    """A running hint that waits for its next step. Tasks are ordered by when that step is due."""
 
     due_at: float
     sequence_number: int
@@ -280,7 +280,7 @@ class ScheduledTask(NamedTuple):
 
 
 class FinishedHints:
-    """Executes the hints of finished requests in the background, once their blocks are stored."""
+    """Executes finished requests' hints in the background, once their blocks are stored."""
 
     def __init__(self, timeout_ms: int, set_problem: Callable[[str, EngineProblem], None]) -> None:
         """`timeout_ms` is the longest time to store a block. `set_problem` receives the exceptions of the adapter's own code."""
@@ -306,11 +306,11 @@ class FinishedHints:
         group: int = 0,
         sparse: SparseBlocks | None = None,
     ) -> None:
-        """Schedules the hints of a finished request on the background thread, and returns at once.
+        """Schedules a finished request's hints on the background thread, and returns immediately.
 
-        `keys` are those of all blocks of the request, and `client` selects their parts. Each hint first waits until the request's
-        last block is stored. `group` distinguishes several calls for one request, such as one for each group of layers. `sparse`
-        is for blocks that exist under few of the keys: the hints then apply only to the stored ones.
+        `keys` covers all the request's blocks, and `client` selects their parts. Each hint first waits until the request's
+        last block is stored. `group` distinguishes several calls for one request, such as one per layer group. `sparse` is
+        for blocks that exist under only a few keys: the hints then apply only to the stored ones.
         """
         for hint in hints:
             if len(self._tasks) >= TASKS_MAX:
@@ -327,22 +327,22 @@ class FinishedHints:
         """Demotes the stored blocks among `keys`, and all but the first among `later_keys`. This happens in the background,
         once the block that `sparse` awaits is stored.
         """
-        # Half of the tasks remain for the hints of callers.
+        # Half the task slots stay free for callers' hints.
         if (keys or later_keys) and 2 * len(self._tasks) < TASKS_MAX:
             self._schedule(self._superseding_steps(client, keys, later_keys, sparse), delay_seconds=0)
 
     def close(self) -> None:
-        """Makes the background thread end, without waiting for it. Hints that have not been executed yet are dropped."""
+        """Stops the background thread without waiting for it. Pending hints are dropped."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()
 
     def _replace_previous(self, hint: Hint, group: int, keys: list[bytes], hinted_keys: list[bytes]) -> list[bytes]:
-        """Returns the keys that a `demote` hint with names of requests demotes, and remembers this request for the next one.
+        """Returns the keys that a `demote` hint with request names demotes, and remembers this request for the next one.
 
         The hint names this request (`request`), the request that this one continues (`previous`), or both. The result has the
-        remembered keys of the previous request that are not among this request's `keys`, such as those of reasoning that the chat
-        template has dropped. The previous request is forgotten, and `hinted_keys` are remembered under the name of this one.
+        previous request's remembered keys that are not among this request's `keys`, such as keys for reasoning that the chat
+        template has dropped. The previous request is forgotten, and `hinted_keys` are remembered under this request's name.
         """
         previous_keys = []
         # The previous request is taken first, because this one may reuse its name.
@@ -420,8 +420,8 @@ class FinishedHints:
     ) -> Iterator[float]:
         """Executes one hint: waits until the request's last block is stored, and then applies the hint to `hinted_keys`.
 
-        `keys` are those of the whole request. This is a generator that yields the seconds to wait instead of sleeping, so that
-        one thread can execute all hints.
+        `keys` covers the whole request. This is a generator that yields the seconds to wait instead of sleeping, so that one
+        thread can execute all hints.
         """
         # The saves of a request outlast it, and a hint such as a demotion has no effect on a block that is not stored yet.
         awaited_keys = sparse.awaited if sparse else keys
@@ -489,7 +489,7 @@ def _submit(hint: Hint, client: AdapterClient, keys: list[bytes], timeout_ms: in
     if hint.action == "retain":
         return client.submit_retain(keys, priority=hint.priority, duration_ms=hint.duration_ms, deadline_ms=timeout_ms)
     if hint.action == "pin":
-        # Unlike a priority, a pin must end, so it has a default duration.
+        # Unlike a priority, a pin must expire, so it has a default duration.
         return client.submit_pin(keys, ttl_ms=hint.duration_ms or PIN_MS_DEFAULT, deadline_ms=timeout_ms)
     if hint.action == "demote":
         return client.submit_demote(keys, deadline_ms=timeout_ms)

@@ -1,10 +1,10 @@
-"""Protection against releases of an engine that lack something that an adapter needs (INV-HARMLESS, INV-SAME).
+"""Protection against engine releases that are missing something an adapter needs (INV-HARMLESS, INV-SAME).
 
 An adapter follows two rules, so that such an engine serves without the store and never shares blocks on a guess:
 
-1. It reads the engine's names without a default, and within a `Guard`. The first error ends sharing.
+1. It reads the engine's names without a default, and within a `Guard`. The first error disables sharing.
 2. Some changes raise no error: the engine no longer calls a method that the adapter overrides or wraps. The adapter checks
-   these names at the start, and also those that it reads where no `Guard` can be.
+   these names at startup, along with those that it reads where no `Guard` is possible.
 """
 
 import inspect
@@ -23,7 +23,7 @@ log = logging.getLogger("hearth")
 
 
 class InterfaceError(Exception):
-    """A name or a parameter that an adapter needs is not in this release of the engine."""
+    """This engine release is missing a name or parameter that an adapter needs."""
 
 
 class UnsupportedError(Exception):
@@ -35,7 +35,7 @@ class UnsupportedError(Exception):
 
 
 class Guard:
-    """A context manager around an adapter's code, so that an error of the adapter does not end the engine.
+    """A context manager around an adapter's code, so that an adapter error does not terminate the engine.
 
     The guard suppresses exceptions: execution continues after the `with` block. It logs the first one, and reports it to the
     cluster (INV-VISIBLE). Only `ConfigError` is not suppressed, because it is a mistake in Hearth's own settings.
@@ -44,8 +44,8 @@ class Guard:
     def __init__(self, engine: str, on_failure: Callable[[], None] | None = None, consequence: str | None = None) -> None:
         """Creates a guard, which may be entered any number of times.
 
-        `engine` is the name of the engine's package, in any case of letters. `on_failure` runs after the first error.
-        `consequence` completes the sentence "this engine ..." if the engine still uses the store after an error.
+        `engine` is the engine's package name, case-insensitive. `on_failure` runs after the first error. `consequence`
+        completes the sentence "this engine ..." if the engine still uses the store after an error.
         """
         self.problem: EngineProblem | None = None
         """The description of the first error."""
@@ -126,7 +126,7 @@ def require_members(owner: type, *names: str) -> None:
 
 
 def require_parameters(name: str, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
-    """Checks that `replacement` can be called in place of the engine's function `original`, by the names of their parameters.
+    """Checks that `replacement` can be called in place of the engine's function `original`, by comparing parameter names.
 
     A replacement with `*args` or `**kwargs` may omit the last parameters. `name` is the function's name in the error.
 
@@ -149,7 +149,7 @@ def require_overrides(adapter: type, *own_names: str) -> None:
     No abstract method may remain.
 
     Raises:
-        InterfaceError: A base class lacks a member, or has other parameters or another abstract method.
+        InterfaceError: A base class is missing a member, or has other parameters or another abstract method.
     """
     engine_bases = [base for base in adapter.__mro__ if not base.__module__.startswith("hearth.")]
     for name in vars(adapter):

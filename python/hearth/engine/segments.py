@@ -1,4 +1,4 @@
-"""The lengths of segments, the consecutive blocks of an engine that are stored together, and of windows. Pure."""
+"""Segment and window lengths. A segment is a run of consecutive engine blocks that are stored together. Pure."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -7,12 +7,12 @@ from math import gcd
 SEGMENT_TOKENS = 256
 """Usual length of a segment. A prompt that branches from another one loses half a segment on average."""
 SEGMENT_BYTES_MAX = 32 << 20
-"""Limit of one part of a segment or a snapshot, unless it cannot be divided. Larger parts would save little more metadata."""
+"""Maximum size of a segment or snapshot part, unless it cannot be divided. Larger parts would save little more metadata."""
 
 
 @dataclass(frozen=True)
 class Window:
-    """The last tokens of a prompt to which some layers attend, if they do not attend to all earlier tokens."""
+    """The trailing prompt tokens that some layers attend to, if they do not attend to all earlier tokens."""
 
     tokens: int
     """The greatest number of earlier tokens in the window."""
@@ -26,9 +26,9 @@ class Window:
         return max(0, end - self.tokens)
 
     def covers_segments(self, segment_tokens: int) -> bool:
-        """Returns whether the window still contains all tokens of a segment when the segment's last token is computed.
+        """Returns whether the window still contains a whole segment when the segment's last token is computed.
 
-        Otherwise the engine may release the first pages of the segment before the segment can be saved.
+        Otherwise the engine may release the segment's first pages before it can be saved.
         """
         if self.is_chunk:
             return self.tokens % segment_tokens == 0
@@ -37,7 +37,7 @@ class Window:
 
 
 def count_segment_blocks(block_tokens: int, block_bytes: int, segment_tokens: int = SEGMENT_TOKENS) -> int:
-    """Returns how many of an engine's blocks form a segment, at least 1.
+    """Returns how many engine blocks form a segment, at least 1.
 
     The segment has about `segment_tokens` tokens, as far as `SEGMENT_BYTES_MAX` allows. `block_bytes` is the size of one
     block in one worker's part.
@@ -48,9 +48,10 @@ def count_segment_blocks(block_tokens: int, block_bytes: int, segment_tokens: in
 
 
 def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:
-    """Returns how many consecutive tensor parallel ranks have equal caches. Such ranks store one copy, and take turns to write.
+    """Returns how many consecutive tensor parallel ranks have identical caches. Such ranks store one copy, which they write
+    round-robin.
 
-    `rank_count` is the number of all ranks. `shard_counts` has, for each kind of layer, the number of shards into which its cache
+    `rank_count` is the total rank count. `shard_counts` holds, for each layer type, the number of shards into which its cache
     can be divided: its KV heads, or 1 with latent attention (MLA). With 8 ranks and 2 KV heads, the result is 4.
     """
     replicas = rank_count
@@ -58,6 +59,6 @@ def count_equal_ranks(rank_count: int, shard_counts: Iterable[int]) -> int:
         # Unless each shard is repeated on equally many ranks, no two ranks are known to have equal caches.
         if rank_count % shard_count:
             return 1
-        # A group of ranks must have equal caches in every kind of layer.
+        # The ranks in a group must have identical caches for every layer type.
         replicas = gcd(replicas, rank_count // shard_count)
     return replicas

@@ -1,4 +1,4 @@
-"""Settings of Hearth that all engine integrations share."""
+"""Hearth settings shared by all engine integrations."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -16,8 +16,9 @@ class EngineSettings:
     """The settings that all engines have."""
 
     addr: str | list[str]
-    """`HOST:PORT` of one or more nodes. The engine finds the node of its own host. The default is the variable `HEARTH_ADDR`,
-    which is a comma-separated list."""
+    """`HOST:PORT` of one or more nodes. The engine finds the local node. The default is the `HEARTH_ADDR` environment
+    variable, which is a comma-separated list.
+    """
     lookup_timeout_ms: int = 100
     """How long a request may wait for the lookup of its blocks. Blocks with an unknown status are then computed."""
     load_timeout_ms: int = 2_000
@@ -28,17 +29,16 @@ class EngineSettings:
     """Only engines with the same value share blocks. It also names weights whose files Hearth cannot read, such as those
     in a bucket. The checksums of their parameters must then be equal too."""
     run: str = ""
-    """Name of a training run. Engines of a run share blocks while they have the same weight version, the same checksums of their
-    parameters, and have last loaded the same files. Without it, versions are not compared, because unrelated runs use the same
-    ones."""
+    """Name of a training run. Engines in a run share blocks while they have the same weight version, the same parameter
+    checksums, and have last loaded the same files. Without it, versions are not compared, because unrelated runs use the
+    same ones.
+    """
     harmless: Sequence[str] = ()
-    """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry
-    causes wrong answers."""
+    """Additional engine settings, variables and worker methods that do not affect blocks. A wrong entry causes wrong answers."""
     instance: str | None = None
-    """Name of the engine in the answers of the cluster's router. The default is its address and serving port, such as
-    `10.0.0.7:8000`."""
+    """The engine's name in router responses. The default is its address and serving port, such as `10.0.0.7:8000`."""
     tls_dir: str | None = None
-    """Folder with the certificates, for a cluster with TLS."""
+    """Certificate directory, for a cluster with TLS."""
 
     config_name: ClassVar[str]
     """Name of the engine's option with these settings, for error messages."""
@@ -83,7 +83,7 @@ class EngineSettings:
 
     @classmethod
     def _check_value(cls, name: str, value: Any, default: Any) -> None:
-        """Raises `ConfigError` if the value of a setting is invalid. Most settings have the type of their default."""
+        """Raises `ConfigError` if a setting's value is invalid. Most settings have the same type as their default."""
         # These tests use `type`, because `isinstance` would accept `true` as a number.
         needs_number = type(default) is int
         if needs_number and (type(value) is not int or value < 1):
@@ -105,11 +105,12 @@ class EngineSettings:
 
 @dataclass(frozen=True)
 class DeviceSettings(EngineSettings):
-    """The further settings of adapters that transfer segments between a device and Hearth."""
+    """Additional settings for adapters that transfer segments between a device and Hearth."""
 
     staging_bytes: int = 4 << 30
-    """Limit of each worker's staging memory for blocks in flight, which is allocated at the start of the engine. Loads take
-    at most 512 MiB. Saves take half, which must hold a segment and a snapshot: 1.5 GiB for Olmo 3 on one GPU."""
+    """Maximum staging memory per worker for blocks in flight, allocated at engine startup. Loads take at most 512 MiB. Saves
+    take half, which must hold a segment and a snapshot: 1.5 GiB for Olmo 3 on one GPU.
+    """
     gpu_transport: str = "auto"
     """`auto` uses the GPU transport if the self-test passes at the start, and else the portable path. `portable` always
     lets a CPU and PyTorch copy the blocks."""

@@ -1,4 +1,4 @@
-"""The traces of an engine's requests, whose ids are in the logs of the engine and of the nodes."""
+"""Request tracing. Trace ids appear in both engine and node logs."""
 
 import hashlib
 import logging
@@ -19,10 +19,10 @@ WARNING_SECONDS_MIN = 1
 
 
 def traceparent_of(request_id: str, headers: Mapping[str, str] | None = None) -> str:
-    """Returns the W3C `traceparent` under which the calls for a request appear in the logs of nodes.
+    """Returns the W3C `traceparent` under which the calls for a request appear in node logs.
 
-    It is taken from the request's headers, or else from the request's id, into which Hearth's gateway puts it. Without either,
-    the trace id is derived from the request's id, so that all workers use the same one.
+    It is taken from the request's headers, or else from the request id, in which Hearth's gateway embeds it. Without either,
+    the trace id is derived from the request id, so that all workers use the same one.
     """
     header = headers.get("traceparent", "") if headers else ""
     if TRACEPARENT.fullmatch(header):
@@ -41,7 +41,7 @@ def new_traceparent() -> str:
 
 
 class FailedLoads:
-    """Logs loads that did not get all of their blocks."""
+    """Logs loads that did not get all their blocks."""
 
     def __init__(self) -> None:
         self._next_warning_at = 0.0
@@ -49,7 +49,7 @@ class FailedLoads:
     def check(self, request_id: str, job: Job) -> None:
         """Logs the reason if the finished get `job` has missed a block.
 
-        At most one line in `WARNING_SECONDS_MIN` is a warning. The others have the level `DEBUG`.
+        At most one line in `WARNING_SECONDS_MIN` is a warning. The others are logged at `DEBUG` level.
         """
         results = job.result()
         if results.prefix == len(results):

@@ -1,7 +1,7 @@
 """Identification of checkpoints and LoRA adapters by all their bytes, independent of names and paths.
 
-The digest of each file is remembered on disk, so only the first start on a host reads a checkpoint. This module leaves
-the changes of a running engine to `weight_versions`.
+Each file's digest is cached on disk, so only the first start on a host reads a checkpoint. This module leaves weight changes
+in a running engine to `weight_versions`.
 """
 
 import fcntl
@@ -34,37 +34,37 @@ HARMLESS_FILES = (
     *("tokenizer*", "vocab.*", "merges.txt", "*_tokens*.json", "chat_template*", "generation_config.json"),
     # Trainers write these next to the weights.
     *("optimizer.bin", "optimizer.pt", "rng_state*", "scaler.pt", "scheduler.pt", "train*.json", "training_args.bin"),
-    # Copies of the weights for other programs.
+    # Weight copies for other frameworks.
     *("*.h5", "*.msgpack", "*.tflite", "*.ot"),
 )
-"""The files of a checkpoint that have no effect on the bytes of a block. All others are part of its id."""
+"""Checkpoint files that do not affect block bytes. All other files are part of the checkpoint id."""
 HARMLESS_FOLDERS = ".*", "__pycache__", "checkpoint-*", "global_step*", "metal", "onnx", "original", "runs"
-"""The folders of a checkpoint that an engine does not read: other checkpoints, logs, and copies for other programs."""
+"""Checkpoint subdirectories that an engine does not read: other checkpoints, logs, and copies for other frameworks."""
 FILE_KEYS = {"_name_or_path", "_commit_hash", "transformers_version"}
 """Keys of a model's configuration that describe its file and not the model."""
 FILES_MAX = 16_384
-"""Limit of files in a checkpoint. A larger folder is not the folder of one model."""
+"""Maximum files per checkpoint. A larger directory cannot be a single model's directory."""
 THREADS_MAX = 16
 """Limit of files that are read at the same time. One thread hashes 1 to 2 GB/s."""
 READ_BYTES = 16 << 20
-"""Size of one read. After each read, the thread waits for Python's global lock, which a serving engine holds most of the time."""
+"""Size of one read. After each read, the thread waits for the GIL, which a serving engine usually holds."""
 PROGRESS_SECONDS = 10
 """Interval at which the progress of the digests is logged."""
 SETTLED_NS = 2_000_000_000
 """The digest of a younger file is not remembered, because a further write may leave its timestamps unchanged."""
 HEADER_BYTES_MAX = 100 << 20
-"""Limit of the header of a safetensors file, as in that library."""
+"""Maximum safetensors header size, as in that library."""
 MODELSCOPE_VARIABLES = "VLLM_USE_MODELSCOPE", "SGLANG_USE_MODELSCOPE"
 """With these environment variables, an engine downloads models and adapters from ModelScope instead of Hugging Face."""
 SHA256 = re.compile("[0-9a-f]{64}")
 
 
 class UnknownWeightsError(Exception):
-    """The bytes of a checkpoint cannot be determined. The message gives the reason, and never contains a URL."""
+    """A checkpoint's content cannot be determined. The message gives the reason, and never contains a URL."""
 
 
 class ChangedWeightsError(UnknownWeightsError):
-    """The files of a checkpoint have changed while an engine has read them."""
+    """A checkpoint's files changed while an engine was reading them."""
 
     def __init__(self) -> None:
         super().__init__("its files have changed since the engine started to read them")
@@ -72,7 +72,7 @@ class ChangedWeightsError(UnknownWeightsError):
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The identity of a model's files. In this module, a checkpoint is a saved model, and not a position in a prompt."""
+    """The identity of a saved model's files."""
 
     weights: str
     """Digest of the files with tensors."""
@@ -85,17 +85,17 @@ class Checkpoint:
 
 
 class LocalCheckpoint(NamedTuple):
-    """The place of a checkpoint on this host."""
+    """A checkpoint's location on this host."""
 
     root: Path
-    """The folder or the file of a local model, or the snapshot of a Hugging Face model in a cache of that client."""
+    """A local model's directory or file, or a model snapshot in the Hugging Face cache."""
     ref: Path | None = None
     """The file that has selected the snapshot, if any."""
 
 
 @dataclass
 class FileProgress:
-    """The progress of the digest of one file."""
+    """Progress in hashing one file."""
 
     size_bytes: int
     done_bytes: int = 0
@@ -107,10 +107,10 @@ def identify_checkpoint(
     """Returns the identity of the checkpoint that an engine has loaded. Blocks while it reads files that it does not know.
 
     Args:
-        model: A folder, a file, or the name of a Hugging Face model that has been downloaded.
-        revision: The revision of a Hugging Face model.
-        download_dir: The engine's folder for downloads.
-        read_since_ns: The `time.time_ns()` at which the engine began to read the checkpoint.
+        model: A directory, a file, or a downloaded Hugging Face model's name.
+        revision: The Hugging Face model revision.
+        download_dir: The engine's download directory.
+        read_since_ns: The `time.time_ns()` at which the engine started reading the checkpoint.
 
     Raises:
         UnknownWeightsError: The checkpoint is not on this host, cannot be read, or has changed since `read_since_ns`.
@@ -118,7 +118,7 @@ def identify_checkpoint(
     try:
         local = _find_checkpoint(model, revision, download_dir)
         if local.root.is_file():
-            # The name of a single file is no part of its identity.
+            # A single file's name is not part of its identity.
             files = {"": local.root}
             weight_files = files
         else:
@@ -146,7 +146,7 @@ def identify_checkpoint(
 
 
 def adapter_id(path: str) -> str | None:
-    """Returns a digest of the files of the LoRA adapter at a path, in hexadecimal digits; `None` if they are unknown."""
+    """Returns a hex digest of the LoRA adapter files at a path; `None` if they are unknown."""
     try:
         adapter = identify_checkpoint(path)
     except UnknownWeightsError:
@@ -155,7 +155,7 @@ def adapter_id(path: str) -> str | None:
 
 
 def run_in_background(function: Callable[[], Result]) -> Future[Result]:
-    """Calls a function on a new thread. Unlike the threads of an executor, that thread does not delay the end of the process."""
+    """Calls a function on a new thread. Unlike executor threads, that thread does not delay process exit."""
     future: Future[Result] = Future()
 
     def run() -> None:
@@ -169,19 +169,19 @@ def run_in_background(function: Callable[[], Result]) -> Future[Result]:
 
 
 def digest_of(value: object) -> str:
-    """Returns a digest of 128 bits of a value that JSON can represent, in hexadecimal digits."""
+    """Returns a 128-bit hex digest of a JSON-serializable value."""
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
 
 
 def without_file_keys(config: Any) -> Any:
-    """Returns a model's configuration without the keys that depend on where and by which program it was saved."""
+    """Returns a model's configuration without the keys that depend on where and by which tool it was saved."""
     if not isinstance(config, dict):
         return config
     return {key: without_file_keys(value) for key, value in config.items() if key not in FILE_KEYS}
 
 
 def _find_checkpoint(model: str, revision: str | None, download_dir: str | None) -> LocalCheckpoint:
-    """Returns the place of a local model, or of a Hugging Face model in a cache of that client."""
+    """Locates a local model, or a model in the Hugging Face cache."""
     path = Path(os.path.expanduser(model)).absolute()
     if os.path.exists(path):
         return LocalCheckpoint(path)
@@ -211,7 +211,9 @@ def _uses_modelscope() -> bool:
 
 
 def _hub_caches(download_dir: str | None) -> Iterator[str]:
-    """Yields the folders to which an engine may have downloaded a Hugging Face model: `download_dir`, then the default cache."""
+    """Yields the directories to which an engine may have downloaded a Hugging Face model: `download_dir`, then the default
+    cache.
+    """
     if download_dir:
         yield download_dir
     with suppress(ImportError):
@@ -221,13 +223,13 @@ def _hub_caches(download_dir: str | None) -> Iterator[str]:
 
 
 def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
-    """Returns the files of a checkpoint that may affect blocks, with their relative names."""
+    """Returns the checkpoint files that may affect blocks, with their relative names."""
     folders = [root]
     entry_count = 0
     while folders:
         for path in folders.pop().iterdir():
             entry_count += 1
-            # This limit also ends a cycle of symbolic links.
+            # This limit also breaks symlink cycles.
             if entry_count > FILES_MAX:
                 raise UnknownWeightsError(f"its directory has more than {FILES_MAX} files")
             if path.is_dir() and not _matches(path.name, HARMLESS_FOLDERS):
@@ -249,10 +251,10 @@ def _is_hub_download(path: Path) -> bool:
 
 
 def _find_link_to_blob(path: Path) -> Path | None:
-    """Follows the links from an existing file, and returns the first one that leads into a folder `blobs`, if any.
+    """Follows the links from an existing file, and returns the first one that leads into a `blobs` directory, if any.
 
-    The Hugging Face client creates such a link for each file of a snapshot. The blob may be a link too, to a file with another
-    name that several models share. `Path.resolve` would therefore skip the name with the SHA-256.
+    The Hugging Face client creates such a link for each file in a snapshot. The blob may be a link too, to a file with
+    another name that several models share. `Path.resolve` would therefore skip the name with the SHA-256.
     """
     # The links form no cycle, because the file exists.
     while path.is_symlink():
@@ -266,8 +268,8 @@ def _find_link_to_blob(path: Path) -> Path | None:
 def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bool:
     """Returns whether the engine may have read other weights than those that are now in `files`.
 
-    That is the case if one of the files, or a folder or link that leads to it, has changed after `since_ns`, the time at which
-    the engine began to read.
+    That is the case if one of the files, or a directory or link that leads to it, has changed after `since_ns`, the time at
+    which the engine started reading.
     """
     route: set[Path] = set()
     for path in [*files, local.root]:
@@ -276,7 +278,9 @@ def _has_changed(local: LocalCheckpoint, files: list[Path], since_ns: int) -> bo
 
 
 def _route_to(path: Path) -> Iterator[Path]:
-    """Yields a path and all of its parent folders. For each symbolic link among them, it also yields the route to the target."""
+    """Yields a path and all its parent directories. For each symbolic link among them, it also yields the route to the
+    target.
+    """
     for part in (path, *path.parents):
         yield part
         if part.is_symlink():
@@ -284,9 +288,9 @@ def _route_to(path: Path) -> Iterator[Path]:
 
 
 def _is_swapped(local: LocalCheckpoint, since_ns: int) -> bool:
-    """Returns whether the name of a checkpoint may have referred to another folder at some time after `since_ns`.
+    """Returns whether a checkpoint name may have referred to another directory at some time after `since_ns`.
 
-    A Hugging Face branch may have moved to another snapshot, and a local folder may have been renamed into place.
+    A Hugging Face branch may have moved to another snapshot, and a local directory may have been renamed into place.
     """
     root = local.root.resolve()
     is_snapshot = root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--")
@@ -297,21 +301,21 @@ def _is_swapped(local: LocalCheckpoint, since_ns: int) -> bool:
         # The first download of a model writes the reference too. With a single snapshot, it cannot have named another one.
         snapshot_count = len(list(root.parent.iterdir()))
         return snapshot_count > 1
-    # `_is_replaced` misses a renamed folder in which a file was created afterwards. A renaming changes both the folder's ctime
-    # and its parent's mtime, so these two times are checked here.
+    # `_is_replaced` misses a renamed directory in which a file was created afterwards. A rename changes both the directory's
+    # ctime and its parent's mtime, so these two times are checked here.
     return min(root.stat().st_ctime_ns, root.parent.stat().st_mtime_ns) > since_ns
 
 
 def _is_replaced(path: Path, since_ns: int) -> bool:
-    """Returns whether a file, a link or a folder was changed or moved to its path after `since_ns`.
+    """Returns whether a file, a link or a directory was changed or moved to its path after `since_ns`.
 
-    The test uses the time of the last status change (ctime), because programs cannot set that time.
+    The test uses the status change time (ctime), because processes cannot set that time.
     """
     status = path.lstat()
     if stat.S_ISDIR(status.st_mode):
-        # A new entry, such as a log, is harmless and sets both ctime and mtime. A move of the folder sets only ctime.
+        # A new entry, such as a log, is harmless and sets both ctime and mtime. Moving the directory sets only ctime.
         has_new_status = status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
-        # So does the first write below a folder of a container's image, but only a move also changes the parent's entries.
+        # So does the first write below a directory in a container image, but only a move also changes the parent's entries.
         return has_new_status and path.parent.stat().st_mtime_ns > since_ns
     changed_at_ns = status.st_ctime_ns
     if path.is_file():
@@ -346,7 +350,7 @@ def _digest_files(files: dict[str, Path]) -> dict[str, str]:
 
 
 def _file_digest(path: Path, progress: FileProgress) -> str:
-    """Returns the digest of one file of a checkpoint, which is usually its SHA-256.
+    """Returns one checkpoint file's digest, which is usually its SHA-256.
 
     For `config.json` it is a digest of the content without `FILE_KEYS`, so that copies of a model have the same digest.
     """
@@ -374,9 +378,9 @@ def _hub_digest(path: Path) -> str | None:
 
 
 def _remembered_digest(path: Path, progress: FileProgress) -> str:
-    """Returns the SHA-256 of a file, from a record in the user's cache folder if the file has not changed since.
+    """Returns a file's SHA-256, from a record in the user's cache directory if the file has not changed since.
 
-    Otherwise this reads the whole file and updates the record, so that the next start of an engine is fast.
+    Otherwise this reads the whole file and updates the record, so that the next engine start is fast.
     """
     folder = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "hearth", "weight-digests")
     try:
@@ -384,7 +388,7 @@ def _remembered_digest(path: Path, progress: FileProgress) -> str:
         record_path = folder / digest_of(str(path.resolve()))
         record = record_path.open("a+b", buffering=0)
     except OSError:
-        # The cache folder may be read-only, as in some containers. Every start then reads the file.
+        # The cache directory may be read-only, as in some containers. Every start then reads the file.
         return _read_digest(path, progress)
     with record:
         # The other processes of an engine wait here while the first one reads the file.
@@ -417,10 +421,9 @@ def _read_digest(path: Path, progress: FileProgress) -> str:
 
 
 def _tensor_names(path: Path) -> list[str]:
-    """Returns the names of the tensors in a file; none if it is not a safetensors file.
+    """Returns the tensor names in a file; none if it is not a safetensors file.
 
-    *Source*: section "Format" of the safetensors documentation: the length of the JSON header, the header, and the
-    tensors.
+    *Source*: section "Format" of the safetensors documentation: the JSON header length, the header, and the tensors.
     """
     # A malformed header yields no names. The digest still identifies the file.
     with path.open("rb") as file, suppress(TypeError, ValueError):

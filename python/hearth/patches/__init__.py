@@ -1,4 +1,4 @@
-"""What the adapters use of an engine beyond its interface for plug-ins.
+"""The engine internals that adapters use beyond the plug-in interface.
 
 `table` lists every patch and private name, `entry` defines its entries and checks them, and `wrapping` applies patches.
 """

@@ -1,4 +1,4 @@
-"""The entries of the table of patches, and their check against the installed release of an engine."""
+"""Patch table entries, and their validation against the installed engine release."""
 
 import dis
 import inspect
@@ -22,17 +22,18 @@ class Reason(Enum):
 
 @dataclass(frozen=True)
 class Name:
-    """A member of one of an engine's modules or classes."""
+    """A member of an engine module or class."""
 
     path: str
     """`module:member` or `module:Class.member`. The member may be an attribute that the constructor sets."""
     releases: str = "all"
-    """The releases that need the name, for readers. The version of a nightly build says nothing about its code, so the check
-    uses the two fields below."""
+    """The releases that need the name, for readers. A nightly build's version does not identify its code, so the check uses
+    the two fields below.
+    """
     only_with: str | None = None
     """The path of a name that exactly those releases have."""
     only_without: str | None = None
-    """The path of a name that exactly those releases lack, such as the public hook that replaces a patch."""
+    """The path of a name that is missing from exactly those releases, such as the public hook that replaces a patch."""
 
     @property
     def member(self) -> str:

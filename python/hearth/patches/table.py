@@ -1,6 +1,7 @@
-"""Every function of an engine that an adapter wraps, and every private name that it uses.
+"""Every engine function that an adapter wraps, and every private name that it uses.
 
-`docs/internals/adapters.md` shows this table, and `python/tests/engines/test_patches.py` fails for a use that it lacks.
+`docs/internals/adapters.md` shows this table, and `python/tests/engines/test_patches.py` fails for any use that is not
+listed.
 """
 
 from .entry import Entry, Name, Reason
@@ -19,7 +20,7 @@ _EMBEDDING_INPUTS = "vllm.config:VllmConfig._resolve_mm_embedding_inputs"
 _ONLINE_RENDERER = "vllm.renderers.online_renderer"
 
 VLLM_SINCE_0_32 = f"{_VLLM_SCHEDULER}._kv_fetch_stages"
-"""A name that vLLM 0.31 lacks."""
+"""A name that vLLM 0.31 does not have."""
 VLLM_TOKEN_INPUTS_FLAG = f"{_ONLINE_RENDERER}:OnlineRenderer.enable_prompt_token_ids"
 
 VLLM_WEIGHT_CHANGES = Entry(
@@ -30,7 +31,7 @@ VLLM_WEIGHT_CHANGES = Entry(
         Name(f"{_CORE}.reset_prefix_cache"),
         Name(f"{_CORE}.set_weight_version"),
         Name(f"{_VLLM_SCHEDULER}.schedule"),
-        # The class of each model has a method of this name, and they have no common base.
+        # Each model class has a method with this name, and they have no common base.
         Name("vllm.model_executor.models.utils:AutoWeightsLoader.load_weights"),
     ),
     # vLLM does not pass its core to a connector, so the adapter takes it from the call stack.
@@ -171,7 +172,7 @@ _TREE = f"{_CACHE}.unified_radix_cache:UnifiedRadixCache"
 _LINKER = f"{_CACHE}.unified_cache.unified_cache_linker:UnifiedCacheLinkerWrapper"
 
 SGLANG_0_5 = f"{_SCHEDULER}._engine_paused"
-"""A name that only SGLang 0.5 has. A later release that lacks a name of 1.0 must not be mistaken for that series."""
+"""A name that only SGLang 0.5 has. A later release that drops a 1.0 name must not be mistaken for that series."""
 SGLANG_BIND_OPTION = f"{_EVENTS}:KVEventsConfig.bind"
 
 
@@ -283,6 +284,8 @@ SGLANG_DYNAMO_LOOPBACK = Entry(
 )
 
 SGLANG_HICACHE_NEEDS = SGLANG_WEIGHT_CHANGES, SGLANG_NAN_CHECK, SGLANG_CONTROL_CALLS, SGLANG_TREE
-"""Without one of these entries, an engine with HiCache serves without the store. Without another one, it lacks a report."""
+"""If any of these entries is missing, an engine with HiCache serves without the store. Any other missing entry only disables
+a report.
+"""
 SGLANG_LINKER_NEEDS = SGLANG_WEIGHT_CHANGES, SGLANG_NAN_CHECK, SGLANG_CONTROL_CALLS, SGLANG_LINKER_POSITIONS
 """Without one of these entries, an engine with the linker serves without the store."""

@@ -1,4 +1,4 @@
-"""The only code that replaces functions of an engine."""
+"""The only code that replaces engine functions."""
 
 import inspect
 from collections.abc import Callable
@@ -13,7 +13,7 @@ HOOK = "_hearth_hook"
 
 
 class Patch(NamedTuple):
-    """A function of a module, a class or an object, and the hook that is called in its place."""
+    """A function on a module, class or object, and the hook that is called in its place."""
 
     owner: Any
     name: str
@@ -22,13 +22,13 @@ class Patch(NamedTuple):
 
 
 class Patches:
-    """The applied patches of one entry of the table."""
+    """The applied patches for one table entry."""
 
     def __init__(self, entry: Entry, *patches: Patch) -> None:
-        """Applies all patches or none. A patch that is in place already is left out, because engines load plug-ins repeatedly.
+        """Applies all patches or none. A patch that is already in place is skipped, because engines load plug-ins repeatedly.
 
         Raises:
-            InterfaceError: This release lacks a name of the entry, or a function has other parameters than its hook.
+            InterfaceError: This release is missing a name in the entry, or a function's parameters differ from its hook's.
         """
         entry.check()
         labels = {name.member: name.label for name in entry.patches}
@@ -40,14 +40,14 @@ class Patches:
                 require_parameters(labels[name], original, partial(hook, original))
                 wrappers.append((owner, name, _wrap(original, hook)))
 
-        # The attributes of objects that the wrappers hide, such as the patches of another entry.
+        # Object attributes that the wrappers hide, such as another entry's patches.
         self._hidden = {wrapper: vars(owner)[name] for owner, name, wrapper in wrappers if name in vars(owner)}
         for owner, name, wrapper in wrappers:
             setattr(owner, name, wrapper)
         self._patches = patches
 
     def remove(self) -> None:
-        """Removes the patches of objects, which would keep the engine's memory allocated. Classes and modules keep theirs."""
+        """Removes the patches on objects, which would keep the engine's memory allocated. Classes and modules keep theirs."""
         for owner, name, _ in self._patches:
             if not inspect.isclass(owner) and not inspect.ismodule(owner):
                 wrapper = vars(owner).pop(name, None)

@@ -1,12 +1,11 @@
-"""Integration with SGLang: engines store their KV cache pages in Hearth and load those that another engine has
-computed.
+"""Integration with SGLang: engines store their KV cache pages in Hearth and load those that another engine has computed.
 
     sglang serve MODEL --enable-hierarchical-cache --hicache-storage-backend dynamic \\
       --hicache-storage-backend-extra-config '{"backend_name": "hearth", "module_path": "hearth.sglang",
         "class_name": "HearthHiCache", "interface_v1": 1, "addr": "127.0.0.1:7400"}'
 
-`Settings` documents the further keys of the extra config. `HearthLinker` is the alternative without host memory; see the
-package `linker`.
+`Settings` documents the other extra config keys. `HearthLinker` is the alternative without host memory; see the `linker`
+package.
 """
 
 from importlib import import_module
@@ -45,8 +44,8 @@ def install_plugin() -> None:
 def __getattr__(name: str) -> Any:
     """Imports `HearthHiCache` or `HearthLinker` when SGLang looks up the configured class name in this module.
 
-    If this release of SGLang lacks something that the class needs, the result is a substitute that transfers nothing, so that the
-    engine still starts.
+    If this SGLang release is missing something that the class needs, the result is a substitute that transfers nothing, so
+    that the engine still starts.
     """
     guard = Guard("SGLang")
     if name == "HearthHiCache":

@@ -1,8 +1,8 @@
-"""The end of all transfers before SGLang flushes its cache, releases its memory or updates its weights (INV-HARMLESS).
+"""Transfer cancellation before SGLang flushes its cache, releases its memory or updates its weights (INV-HARMLESS).
 
-SGLang refuses a flush while it has transfers, and a paused scheduler does not collect their results. An update then fails after
-it has replaced the weights, and leaves the pages of the former ones in the cache. This module wraps the methods with which the
-scheduler handles its messages, for both the storage backend and the linker.
+SGLang refuses a flush while it has transfers, and a paused scheduler does not collect their results. An update then fails
+after it has replaced the weights, and leaves pages from the previous weights in the cache. This module wraps the methods with
+which the scheduler handles its messages, for both the storage backend and the linker.
 """
 
 import time
@@ -29,16 +29,18 @@ IDLE_REQUESTS = frozenset(
 )
 """Requests that SGLang executes only if it has neither running requests nor transfers."""
 POLL_SECONDS = 0.001
-"""Interval at which a control call checks whether the transfers have ended. It is short, because the scheduler waits."""
+"""Interval at which a control call checks whether the transfers have finished. It is short, because the scheduler waits."""
 DRAIN_SECONDS_MAX = 30
-"""Limit of that wait. Hearth's transfers end within a second, but SGLang's own copies from the device count too."""
+"""Maximum time that a control call waits for transfers. Hearth's transfers finish within a second, but SGLang's own copies
+from the device count too.
+"""
 
 cutoff = TransferCutoff()
 """The cutoff of all transfers in this process, which has one scheduler."""
 
 
 def install_control_hooks() -> None:
-    """Wraps the methods with which the scheduler handles one message, and all messages of a step.
+    """Wraps the methods with which the scheduler handles one message, and all messages in a step.
 
     Raises:
         InterfaceError: A name is missing, or a method has other parameters.
@@ -60,7 +62,7 @@ def _handle_message(handle: Callable[..., Any], self: Any, recv_req: Any) -> Any
 def _handle_messages(handle: Callable[..., Any], self: Any, recv_reqs: Any) -> Any:
     result = handle(self, _one_at_a_time(self, recv_reqs) if is_before_1_0() else recv_reqs)
     with CONTROL_GUARD:
-        # A flush with a timeout waits for the end of the requests. The scheduler's steps then collect the transfers.
+        # A flush with a timeout waits for the requests to finish. The scheduler's steps then collect the transfers.
         if self.flush_wrapper._pending and _is_idle_except_for_transfers(self):
             cutoff.begin()
         else:
@@ -77,7 +79,7 @@ def _one_at_a_time(scheduler: Any, messages: list[Any]) -> Iterator[Any]:
 
 @contextmanager
 def _ending_transfers(scheduler: Any, message: Any) -> Iterator[None]:
-    """The context in which the scheduler handles a message. It ends the transfers if the message is a control call."""
+    """The context in which the scheduler handles a message. It cancels the transfers if the message is a control call."""
     kind = type(message).__name__
     with CONTROL_GUARD:
         # A call that SGLang refuses because of its requests must not cost them their loads.
@@ -93,7 +95,7 @@ def _ending_transfers(scheduler: Any, message: Any) -> Iterator[None]:
 
 
 def end_transfers(tree: Any) -> None:
-    """Begins the cutoff, and waits until SGLang's cache `tree` has collected the results of all transfers.
+    """Starts the cutoff, and waits until SGLang's cache `tree` has collected all transfer results.
 
     All ranks must call this for the same message, because their trees must stay equal.
     """
@@ -154,7 +156,7 @@ def _has_transfers(tree: Any) -> bool:
 
 
 def _is_true_on_any_rank(tree: Any, *, is_true: bool) -> bool:
-    """Combines a condition of all ranks that share the requests of `tree`, so that they leave a loop together."""
+    """Combines a condition across all ranks that share `tree`'s requests, so that they leave a loop together."""
     vote = torch.tensor(int(is_true), device="cpu")
     tree._all_reduce_attn_groups(vote, torch.distributed.ReduceOp.MAX)
     return bool(vote)

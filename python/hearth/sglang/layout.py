@@ -1,7 +1,7 @@
-"""Layouts of SGLang's pages, which determine whose pages are interchangeable.
+"""SGLang page layouts, which determine which engines can share pages.
 
-A layout includes every server argument and environment variable of SGLang that `classification.toml` does not list as
-harmless. The texts here are part of the keys: changing them makes stored pages unreachable.
+A layout includes every SGLang server argument and environment variable that `classification.toml` does not list as harmless.
+The strings here are part of the keys: changing them makes stored pages unreachable.
 """
 
 import os
@@ -26,7 +26,7 @@ CLASSIFICATION = Path(__file__).with_name("classification.toml")
 
 @dataclass(frozen=True)
 class Shard:
-    """The place of one rank among the ranks that have distinct pages in a pool."""
+    """One rank's position among the ranks that have distinct pages in a pool."""
 
     position: int
     count: int
@@ -36,7 +36,7 @@ class Shard:
 def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Settings) -> dict[str, str]:
     """Returns the traits of the storage backend's pages, which are the properties that determine their bytes.
 
-    The result is equal on all ranks of a pipeline stage. `pool` is the host pool of keys and values.
+    The result is equal on all ranks in a pipeline stage. `pool` is the KV host pool.
     """
     is_replicated = RankRole.of_config(config).is_replicated
     return {
@@ -46,7 +46,7 @@ def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, settings: Setting
         "tokens of a page": str(pool.page_size),
         "arrangement": f"{pool.layout}, in place",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
-        # Replicated pages are equal with any number of ranks. Engines with the same `tp_lcm_size` can share groups of heads.
+        # Replicated pages are identical for any rank count. Engines with the same `tp_lcm_size` can share head groups.
         "tensor parallel ranks": "any" if is_replicated else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
@@ -64,11 +64,11 @@ def argument_traits(settings: EngineSettings) -> dict[str, str]:
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:
-    """Returns the numbers of the groups of KV heads that this rank has; `None` if its pages are not divided by heads.
+    """Returns the indices of this rank's KV head groups; `None` if its pages are not split by head.
 
-    Engines with different numbers of tensor parallel ranks can share pages if each group of heads is stored apart. SGLang's
-    option `tp_lcm_size` is a common multiple of these numbers of ranks, and is the number of groups over all ranks. In its memory
-    layout `page_head`, SGLang guarantees that a group has the same bytes in all such engines.
+    Engines with different tensor parallel sizes can share pages if each head group is stored separately. SGLang's
+    `tp_lcm_size` option is a common multiple of these sizes, and equals the group count across all ranks. With the
+    `page_head` memory layout, SGLang guarantees that a group has the same bytes in all such engines.
     """
     if RankRole.of_config(config).is_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None
@@ -78,7 +78,7 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
 
 
 def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> Shard:
-    """Returns which of the distinct shards of the pool `name` this rank has, and how many there are.
+    """Returns this rank's shard in the pool `name`, and the number of distinct shards.
 
     Usually each tensor parallel rank has its own shard. If all ranks have the same bytes, as with latent attention (MLA), there
     is one shard, which one rank stores for all.
@@ -99,17 +99,17 @@ def layout_of(
     *,
     has_groups: bool,
 ) -> Layout:
-    """Returns the layout of the pages in the pool `name`, which is equal on all tensor parallel ranks.
+    """Returns the page layout for the pool `name`, which is equal on all tensor parallel ranks.
 
-    `has_groups` is whether each group of KV heads is stored apart. `part_bytes` are the sizes of the contiguous pieces of a page,
-    or of one such group.
+    `has_groups` is whether each KV head group is stored separately. `part_bytes` are the sizes of the contiguous pieces in a
+    page, or in one such group.
     """
     traits = traits | {
         "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {format_tag(pool)}",
         "context parallel rank": f"{config.attn_cp_rank}, in decoding {RankRole.of_config(config).dcp_rank}",
         "groups of heads": str(config.tp_lcm_size if has_groups else 1),
     }
-    # Engines with different numbers of ranks share groups of heads, so that number is not in their layout.
+    # Engines with different rank counts share head groups, so the rank count is not in their layout.
     shard_count = 1 if has_groups else shard_of(config, name, pool).count
     return Layout(
         model="SGLang",

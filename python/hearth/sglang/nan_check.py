@@ -1,8 +1,8 @@
-"""The check of each forward pass for NaN, after which a rank stores no pages until its caches are flushed.
+"""The NaN check for each forward pass. After a NaN, a rank stores no pages until its caches are flushed.
 
-SGLang's own checks do not suit: `SGLANG_ENABLE_NAN_LOGITS_CHECK` terminates the engine, and `SGLANG_SANITIZE_NAN_LOGITS` changes
-the logits and is refused with some draft algorithms. This module uses the method of the latter, and only reads: the device
-sets a flag, and copies it to the host after each pass. No step waits for the flag.
+SGLang's own checks are unsuitable: `SGLANG_ENABLE_NAN_LOGITS_CHECK` terminates the engine, and `SGLANG_SANITIZE_NAN_LOGITS`
+changes the logits and is refused with some draft algorithms. This module uses the latter's technique, but only reads: the
+device sets a flag, and copies it to the host after each pass. No step waits for the flag.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ _checks: "WeakSet[NanCheck]" = WeakSet()
 
 
 class NanCheck:
-    """Observes the forward passes of the model in this process."""
+    """Observes the model's forward passes in this process."""
 
     def __init__(self) -> None:
         self._has_passes = False
@@ -45,7 +45,7 @@ class NanCheck:
 
     @property
     def problem(self) -> EngineProblem | None:
-        """Why the pages of the passes that the device has completed must not be stored. Thread-safe, and never waits."""
+        """Why pages from completed forward passes must not be stored, if there is a reason. Thread-safe, and never waits."""
         # Without an observed pass, the pages come from a model runner that this module does not know.
         if self._has_unchecked_pass or not self._has_passes:
             return NO_NAN_CHECK
@@ -80,18 +80,18 @@ class NanCheck:
         return output
 
     def _queue_check(self, result: torch.Tensor) -> None:
-        """Queues the check of a tensor in the stream of its pass, so that any event after the pass also follows the check."""
+        """Queues a tensor check in its forward pass's stream, so that any event after the pass also follows the check."""
         if self._device_flag is None or self._host_flag is None:
             self._device_flag = torch.zeros((), dtype=torch.bool, device=result.device)
             self._host_flag = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=result.device.type != "cpu")
         if result.numel() > 0:
-            # The maximum is NaN if any value is. Unlike `isnan`, it allocates no tensor of the size of the logits.
+            # The maximum is NaN if any value is. Unlike `isnan`, it allocates no logits-sized tensor.
             self._device_flag |= result.max().isnan()
             self._host_flag.copy_(self._device_flag, non_blocking=True)
 
 
 def _results_of(output: Any, positions: Any) -> list[torch.Tensor]:
-    """Returns the tensors in the output of a model that have NaN if the pages of the pass do; none for an unknown output."""
+    """Returns the model output tensors that contain NaN if the pass's pages do; none for an unknown output type."""
     if isinstance(output, PPProxyTensors):
         # This pipeline stage has no logits. The rows after the batch's tokens are padding, which may have any value.
         return [output["hidden_states"][: len(positions)]]

@@ -1,6 +1,6 @@
-"""The names under which the ranks of an engine report, and the report of a rank that serves without the store (INV-VISIBLE).
+"""The names under which an engine's ranks report, and reporting for a rank that serves without the store (INV-VISIBLE).
 
-The substitutes for the adapter's classes use this module too, so it can be imported with any release of SGLang.
+The substitutes for the adapter's classes use this module too, so it can be imported with any SGLang release.
 """
 
 import os
@@ -15,7 +15,8 @@ from ..engine.reports.names import ServingAddress, other_spellings
 from ..engine.reports.problem_reporter import EngineNames, ProblemReporter
 from ..engine.settings import EngineSettings
 
-# The guards of the patches without which an engine still uses the store. A process has one scheduler, and so one of each.
+# Guards for the optional patches, without which an engine still uses the store. A process has one scheduler, so it needs one
+# guard each.
 CONTROL_GUARD = Guard("SGLang", consequence="may refuse a flush while it has transfers")
 RESERVATION_GUARD = Guard("SGLang", consequence="reserves no GPU memory for Hearth's linker")
 TOKENS_GUARD = Guard("SGLang", consequence="does not count its prompt tokens")
@@ -28,7 +29,7 @@ PATCH_GUARDS = CONTROL_GUARD, RESERVATION_GUARD, TOKENS_GUARD, LOAD_GUARD, ENGIN
 DEFAULT_PORT = 30_000
 
 _reloaded_names: list[str] = []
-"""The spellings of the path of the last `/update_weights_from_disk`."""
+"""The path spellings from the last `/update_weights_from_disk`."""
 
 
 def identify_engine(settings: EngineSettings) -> EngineNames:
@@ -47,7 +48,7 @@ def identify_engine(settings: EngineSettings) -> EngineNames:
 
 
 def watch_aliases(model: str) -> Callable[[], list[str]]:
-    """Returns a function that lists the current further names of the model whose first served name is `model`."""
+    """Returns a function that lists the current aliases for the model whose first served name is `model`."""
     # SGLang has one name, but Dynamo's frontend serves a worker's model under all values of the flag.
     aliases = CommandLine().served_names(model)[1:] or other_spellings(model)
     return lambda: _reloaded_names + aliases
@@ -56,7 +57,7 @@ def watch_aliases(model: str) -> Callable[[], list[str]]:
 def record_reload(path: str | None) -> None:
     """Records the path under which SGLang lists its model after an update from disk; `None` until its layout is in use.
 
-    A purge under a name erases every layout that was reported with it, so a path must not accompany the former weights.
+    A purge under a name erases every layout that was reported with it, so a path must not accompany the previous weights.
     """
     _reloaded_names[:] = [path, *other_spellings(path)] if path else []
 
@@ -65,14 +66,14 @@ def _serving_address(arguments: dict[str, Any]) -> ServingAddress:
     command = CommandLine()
     if command.is_dynamo:
         return dynamo_address()
-    # An engine within another program has the default port in its arguments too, but does not listen on it.
+    # An engine embedded in another application has the default port in its arguments too, but does not listen on it.
     has_port = command.is_server or arguments["port"] != DEFAULT_PORT
-    # The further hosts of an engine only answer health checks there.
+    # An engine's other hosts serve only health checks on that port.
     return ServingAddress(arguments["host"], arguments["port"]) if has_port and not arguments["node_rank"] else ServingAddress()
 
 
 def report_failure(guard: Guard, read_settings: Callable[[], EngineSettings]) -> ProblemReporter:
-    """Returns a reporter that shows earlier and later errors of `guard` and `PATCH_GUARDS` in `hearth doctor`."""
+    """Returns a reporter that shows earlier and later errors from `guard` and `PATCH_GUARDS` in `hearth doctor`."""
     problems = ProblemReporter(lambda: _identify_in_any_release(read_settings()))
     for each in (guard, *PATCH_GUARDS):
         each.report_to(problems)
@@ -83,7 +84,7 @@ def _identify_in_any_release(settings: EngineSettings) -> EngineNames:
     try:
         return identify_engine(settings)
     except Exception:
-        # The release lacks the names of the server's arguments, which must not hide the finding about that release.
+        # This release is missing the server argument names, which must not hide the finding about the release.
         return EngineNames(settings, "unknown", f"{socket.gethostname()}/{os.getppid()}")
 
 
@@ -91,7 +92,7 @@ def subclass_for_sglang(substitute: type, base_name: str) -> type:
     """Returns a class with the methods of `substitute` that SGLang accepts, because it has SGLang's abstract base class.
 
     SGLang has imported that class by now, so it is found by its name in whichever module a release defines it. Its remaining
-    abstract methods, also those of later releases, do nothing and return `None`.
+    abstract methods, including those in later releases, do nothing and return `None`.
     """
     bases = [each for each in ABC.__subclasses__() if each.__name__ == base_name and each.__module__.startswith("sglang.")]
     subclass: Any = type(substitute.__name__, (substitute, *bases), {})

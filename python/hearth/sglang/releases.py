@@ -1,4 +1,4 @@
-"""The tested releases of SGLang, and the facts that SGLang 0.5 and 1.0 provide in different ways."""
+"""The tested SGLang releases, and accessors for data that SGLang 0.5 and 1.0 expose differently."""
 
 from dataclasses import dataclass
 from functools import cache
@@ -18,19 +18,19 @@ TESTED = ("0.5.21", "1.0.1")
 
 
 def check_release() -> None:
-    """Logs a warning if this release of SGLang is untested."""
+    """Logs a warning if this SGLang release is untested."""
     report_untested("SGLang", sglang.__version__, TESTED)
 
 
 @cache
 def is_before_1_0() -> bool:
-    """Returns whether the installed release is of the series 0.5. The version of a nightly build does not show that."""
+    """Returns whether the installed release is in the 0.5 series. A nightly build's version does not show that."""
     return exists(SGLANG_0_5)
 
 
 @dataclass(frozen=True)
 class RankRole:
-    """How the pages of one rank relate to those of the other tensor parallel ranks."""
+    """How one rank's pages relate to the other tensor parallel ranks' pages."""
 
     is_replicated: bool
     """Whether all ranks have the same keys and values."""
@@ -44,7 +44,7 @@ class RankRole:
         """Reads the role from a `HiCacheStorageConfig`.
 
         Raises:
-            UnsupportedError: The configuration does not say which tokens of a page this rank has.
+            UnsupportedError: The configuration does not specify which tokens in a page this rank has.
         """
         if not is_before_1_0():
             return cls(config.is_rank_replicated, config.is_storage_writer, config.dcp_rank)
@@ -54,12 +54,12 @@ class RankRole:
 
 
 def page_positions(host_pool: Any) -> int:
-    """Returns how many positions of a host pool a stored page has."""
+    """Returns how many host pool positions a stored page covers."""
     return int(host_pool.page_size if is_before_1_0() else hicache_storage.l3_page_span(host_pool))
 
 
 def format_tag(host_pool: Any) -> str | None:
-    """Returns SGLang's name for the format of a host pool. In 0.5, the pool's class and the variables determine the format."""
+    """Returns SGLang's format name for a host pool. In 0.5, the pool's class and the variables determine the format."""
     return None if is_before_1_0() else host_pool.storage_format_tag
 
 
@@ -67,8 +67,8 @@ def has_unkeyed_input(batch: Any) -> bool:
     """Returns whether a `ScheduleBatch` computes pages from an input that their hashes do not identify (INV-SAME).
 
     SGLang 0.5 hashes only tokens. It replaces an image, audio or video by a token with 30 bits of the item's hash, so two of
-    40,000 items probably collide, and a caller can choose that hash with `mm_hashes`. It also caches the pages of a request with
-    overridden embeddings under the plain tokens. A backend cannot tell these pages from others.
+    40,000 items probably collide, and a caller can choose that hash with `mm_hashes`. It also caches pages from a request
+    with overridden embeddings under the plain tokens. A backend cannot distinguish these pages from others.
     """
     if not is_before_1_0() or batch.forward_mode.is_decode():
         return False
@@ -81,7 +81,7 @@ def is_paused(scheduler: Any) -> bool:
 
 
 def abandon_prefetch(tree: Any, request: Any) -> None:
-    """Ends the lookup and the load of a request in HiCache's tree. The request stays in the queue."""
+    """Cancels a request's lookup and load in HiCache's tree. The request stays in the queue."""
     if is_before_1_0():
         tree.release_aborted_request(request)
     else:
@@ -89,7 +89,7 @@ def abandon_prefetch(tree: Any, request: Any) -> None:
 
 
 def has_hicache_transfers(tree: Any) -> bool:
-    """Returns whether HiCache's tree has a transfer because of which SGLang would refuse a flush."""
+    """Returns whether HiCache's tree has a transfer that would make SGLang refuse a flush."""
     if not is_before_1_0():
         return bool(tree.transfers_in_flight())
     if tree.buffer_pipeline is not None and not tree.buffer_pipeline.is_idle():

@@ -1,4 +1,4 @@
-"""Settings of the SGLang integration."""
+"""SGLang integration settings."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,6 +24,6 @@ class Settings(EngineSettings):
 
 @dataclass(frozen=True)
 class LinkerSettings(DeviceSettings):
-    """The settings in `linker_extra_config` of `--unified-cache-external-linker-config`."""
+    """The `linker_extra_config` settings in `--unified-cache-external-linker-config`."""
 
     config_name: ClassVar[str] = "linker_extra_config"

@@ -4,11 +4,11 @@
       "kv_connector_module_path": "hearth.vllm", "kv_role": "kv_both", "kv_load_failure_policy": "recompute",
       "kv_connector_extra_config": {"addr": "127.0.0.1:7400"}}'
 
-Hearth can also be the tier below vLLM's own cache in host memory, the `OffloadingConnector`. That connector must then
-be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_tiers` must contain `{"type":
-"HearthTier", "module_path": "hearth.vllm", "addr": "127.0.0.1:7400"}`.
+Hearth can also be the tier below vLLM's host memory cache, the `OffloadingConnector`. That connector must then be loaded with
+`"kv_connector_module_path": "hearth.vllm"`, and its `secondary_tiers` must contain `{"type": "HearthTier", "module_path":
+"hearth.vllm", "addr": "127.0.0.1:7400"}`.
 
-`Settings` documents the keys of `kv_connector_extra_config` and of the tier.
+`Settings` documents the `kv_connector_extra_config` keys and the tier's keys.
 """
 
 from collections.abc import Callable
@@ -39,20 +39,20 @@ join_logger("vllm")
 
 
 def install_plugin() -> None:
-    """Wraps the initialisation of vLLM's workers, so that a worker with Hearth reserves GPU memory and counts NaN.
+    """Wraps vLLM's worker initialisation, so that a worker with Hearth reserves GPU memory and counts NaN.
 
-    vLLM calls this entry point in each of its processes when it loads its plugins. It creates connectors too late for both: the
-    connector must take its GPU memory before vLLM measures how much is left for the KV cache, and the kernel that counts has to
-    be compiled during vLLM's warm-up. Engines without Hearth are not affected.
+    vLLM calls this entry point in each of its processes when it loads its plugins. It creates connectors too late for both:
+    the connector must take its GPU memory before vLLM measures how much is left for the KV cache, and the NaN-counting kernel
+    has to be compiled during vLLM's warm-up. Engines without Hearth are not affected.
 
-    The plugin also removes Hearth from the configuration of an engine in which it cannot run.
+    The plugin also removes Hearth from an engine's configuration if it cannot run in that engine.
     """
     watch_configuration()
     hide_hearth_from_embedding_inputs()
     # The port must work even if Hearth is removed from the configuration, so that no process looks up its classes.
     bind_events_port()
     with process_guards.RESERVATION:
-        # The import is within the guard, because it fails in a release of vLLM that lacks one of the imported names.
+        # The import is within the guard, because it fails in a vLLM release that is missing an imported name.
         wrapper_class = import_module(".internals.owners", __name__).worker_wrapper_class()
         Patches(VLLM_WORKER_START, Patch(wrapper_class, "init_device", _init_device))
 
@@ -77,7 +77,7 @@ def _reserve(wrapper: Any) -> None:
 
     `wrapper` is vLLM's `WorkerWrapperBase`, which has the worker and the engine's configuration.
     """
-    # The text of the configuration also names the members of a `MultiConnector`, vLLM's way to combine several connectors.
+    # The configuration's string form also names the members of a `MultiConnector`, vLLM's way to combine several connectors.
     if "HearthConnector" not in str(wrapper.vllm_config.kv_transfer_config):
         return
     # Workers for CPUs have no device.
@@ -90,7 +90,7 @@ def _reserve(wrapper: Any) -> None:
 
 
 def load_class(name: str) -> Any:
-    """Returns one of `CLASSES`. Raises an error if this release of vLLM lacks something that it or its tier needs."""
+    """Returns one of `CLASSES`. Raises an error if this vLLM release is missing something that the class or its tier needs."""
     hide_hearth_from_token_inputs()
     if name == "OffloadingConnector":
         # Without the connector, vLLM also does not use a tier that it could not call.
@@ -99,7 +99,7 @@ def load_class(name: str) -> Any:
 
 
 def _checked_class(name: str) -> Any:
-    """Imports one of `CLASSES`. Raises an error if this release of vLLM lacks something that the class needs."""
+    """Imports one of `CLASSES`. Raises an error if this vLLM release is missing something that the class needs."""
     module = import_module(CLASSES[name], __name__)
     adapter = getattr(module, name)
     adapter._check_interface()
@@ -111,8 +111,8 @@ def _checked_class(name: str) -> Any:
 def __getattr__(name: str) -> Any:
     """Imports one of `CLASSES` when vLLM looks up the name from its `--kv-transfer-config` in this module.
 
-    If this release of vLLM lacks something that the class needs, the result is a substitute that transfers nothing, so that the
-    engine still starts.
+    If this vLLM release is missing something that the class needs, the result is a substitute that transfers nothing, so that
+    the engine still starts.
     """
     if name not in CLASSES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,9 +1,9 @@
-"""What makes pauses, resets and sleep work in vLLM as they do without a connector (INV-HARMLESS).
+"""Support that makes vLLM's pauses, resets and sleep work as they do without a connector (INV-HARMLESS).
 
-vLLM completes a pause once its connector has no transfers, so the adapters end their transfers while `is_paused` is true.
+vLLM completes a pause once its connector has no transfers, so the adapters cancel their transfers while `is_paused` is true.
 
-A reset, which is also part of sleep and of most pauses, fails while any page is in use. With a connector, pages are also held
-by requests that wait for a load, and by steps in flight. This module releases both kinds before the reset.
+A reset, which is also part of sleep and most pauses, fails while any page is in use. With a connector, pages are also held by
+requests that wait for a load, and by steps in flight. This module releases both kinds before the reset.
 """
 
 import time
@@ -20,13 +20,13 @@ from .internals.owners import running_core
 from .internals.queues import EmptySteps, holds_pages_for_connector, requeue_loaded_requests
 
 DRAIN_SECONDS_MAX = 30
-"""Limit of the wait before a reset. Hearth's loads end within a few steps, but those of another connector may not."""
+"""Maximum wait before a reset. Hearth's loads finish within a few steps, but another connector's loads may not."""
 
 
 class ControlCalls:
-    """Observes the pauses of the engine that is being constructed, and prepares its resets.
+    """Observes pauses in the engine that is being constructed, and prepares its resets.
 
-    It outlasts an error of the adapter, because vLLM holds the pages of its steps even for a connector that does nothing.
+    It keeps working after an adapter error, because vLLM holds its steps' pages even for a connector that does nothing.
     """
 
     def __init__(self, reporter: ProblemReporter, on_requeue: Callable[[Request], None] | None = None) -> None:
@@ -41,7 +41,7 @@ class ControlCalls:
 
     @property
     def is_paused(self) -> bool:
-        """Whether a pause of any mode has begun, or a reset is waiting for the end of the transfers."""
+        """Whether a pause in any mode has started, or a reset is waiting for transfers to finish."""
         return self._core is not None and bool(self._core.is_scheduler_paused())
 
     def close(self) -> None:

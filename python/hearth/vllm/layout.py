@@ -1,8 +1,8 @@
-"""Layouts of vLLM's blocks, which determine whose blocks are interchangeable (INV-SAME).
+"""vLLM block layouts, which determine which engines can share blocks (INV-SAME).
 
-A layout includes every setting and environment variable of vLLM that `classification.toml` does not list as harmless, so
-engines that differ in one never find each other's blocks. The weights can change while an engine runs, so `with_origin`
-adds them later. The texts here are part of the keys: changing them makes stored blocks unreachable.
+A layout includes every vLLM setting and environment variable that `classification.toml` does not list as harmless, so engines
+that differ in one never find each other's blocks. The weights can change while an engine runs, so `with_origin` adds them
+later. The strings here are part of the keys: changing them makes stored blocks unreachable.
 """
 
 import logging
@@ -72,9 +72,9 @@ class WorkerRegistration:
     replicas: int = 1
     """Number of consecutive tensor parallel ranks with the same data in the layers with attention."""
     window_bytes: int = 0
-    """Greatest size of the windows in a checkpoint."""
+    """Maximum size of the windows in a snapshot."""
     state_bytes: int = 0
-    """Size of the states of all its recurrent layers."""
+    """Total state size across the worker's recurrent layers."""
     segment_caches: list[CacheId] = field(default_factory=list)
     """The parts of its layers that are stored in segments."""
     window_caches: list[CacheId] = field(default_factory=list)
@@ -93,14 +93,14 @@ def worker_registration(
     has_states: bool,
     replicas: int,
 ) -> WorkerRegistration:
-    """Returns the layout, the traits and the rank of the calling worker, which the worker sends to the scheduler.
+    """Returns the calling worker's layout, traits and rank, which the worker sends to the scheduler.
 
-    `shapes` describe the page of each layer, by group of layers. `order` is a digest of the order of the bytes in a stored block.
-    `windows` are the windows that checkpoints store, and `has_states` is whether the model has recurrent layers.
-    `replicas` is the number of consecutive tensor parallel ranks with the same data in the layers with attention.
+    `shapes` describe each layer's page, by layer group. `order` is a digest of the byte order in a stored block. `windows`
+    are the windows that snapshots store, and `has_states` is whether the model has recurrent layers. `replicas` is the number
+    of consecutive tensor parallel ranks with the same data in the attention layers.
 
-    The layout names the worker's shard in place of its rank, so engines with different numbers of ranks share blocks if they
-    have the same shards. Latent attention (MLA) has one shard with any number of ranks.
+    The layout names the worker's shard in place of its rank, so engines with different rank counts share blocks if they have
+    the same shards. Latent attention (MLA) has one shard for any rank count.
     """
     ranks = ranks_of_worker(config)
     tensor_rank, rank_count = ranks.tensor
@@ -139,7 +139,7 @@ def worker_registration(
 
 
 def _describe_layers(shapes: list[Any]) -> str:
-    """Returns the shapes of the pages in a group of layers as text. Consecutive equal shapes are combined: `32 of SHAPE`."""
+    """Returns a layer group's page shapes as text. Consecutive equal shapes are combined: `32 of SHAPE`."""
     runs = [f"{len(list(alike))} of {shape}" for shape, alike in groupby(shapes)]
     return ", ".join(runs)
 
@@ -147,7 +147,7 @@ def _describe_layers(shapes: list[Any]) -> str:
 def tier_registration(spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int) -> WorkerRegistration:
     """Returns the layout and the traits of the chunks that `HearthTier` stores.
 
-    A chunk is the unit of vLLM's own cache in host memory, which `spec` describes. It has the data of all workers.
+    A chunk is the storage unit in vLLM's host cache, which `spec` describes. It holds all workers' data.
     """
     cache = spec.config.cache
     parallel = spec.config.parallel
@@ -186,10 +186,10 @@ def has_random_hashes(config: VllmConfig) -> bool:
 
 
 def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
-    """Returns the traits of an engine that depend on neither its weights nor the cache of a worker.
+    """Returns the engine traits that depend on neither its weights nor a worker's cache.
 
-    Traits are the properties that determine the bytes of a block. These come from the engine's settings, environment variables
-    and plugins, from the model's configuration, and from the release of vLLM.
+    Traits are the properties that determine a block's bytes. These come from the engine's settings, environment variables and
+    plugins, from the model's configuration, and from the vLLM release.
     """
     classification = Classification(CLASSIFICATION, settings.harmless)
     model = config.model_config
@@ -257,14 +257,14 @@ def _architecture(file: str, config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _dtype(config: VllmConfig) -> str:
-    """Returns the data types of the model and of its KV cache, as text for the layout."""
+    """Returns the model and KV cache data types, as text for the layout."""
     return f"{config.model_config.dtype}, cache {config.cache_config.cache_dtype}"
 
 
 def _attention(config: VllmConfig, device: torch.device) -> str:
-    """Returns the type of the device and the worker's attention backends, as text for the layout.
+    """Returns the device type and the worker's attention backends, as text for the layout.
 
-    The backends are vLLM's implementations of attention, which determine how the bytes of a page are arranged. On a CPU that also
+    The backends are vLLM's attention implementations, which determine how a page's bytes are arranged. On a CPU that also
     depends on the available instructions.
     """
     backends = attention_backends(config)
@@ -277,7 +277,7 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
 def export_engine_info(
     vllm_config: VllmConfig, metric_types: dict[type, Any], labelnames: list[str], per_engine_labelvalues: dict[int, list[Any]]
 ) -> None:
-    """Adds gauges for gateways to the engine's `/metrics`: the id by which they find its reports, and the size of its steps.
+    """Adds gauges for gateways to the engine's `/metrics`: the id by which they find its reports, and its step size.
 
     The parameters are those that vLLM passes to a connector's `build_prom_metrics`.
     """
@@ -309,7 +309,7 @@ def export_engine_info(
 
 
 def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings) -> EngineReporter:
-    """Starts the thread that periodically reports this engine's layout, adapters, load and token counts to its node.
+    """Starts the thread that periodically reports this engine's layout, adapters, utilization and token counts to its node.
 
     Also forwards the engine's KV events. Reports a problem if the engine's block hashes are random, because other engines then
     cannot find its blocks.
@@ -348,9 +348,9 @@ def start_reports(client: AdapterClient, config: VllmConfig, settings: Settings)
 
 
 def with_hashing(description: EngineLayout, config: VllmConfig, hash_tokens: int) -> EngineLayout:
-    """Adds how the engine hashes prompts to the description of its layout, so that the router can compute the same hashes.
+    """Adds how the engine hashes prompts to its layout description, so that the router can compute the same hashes.
 
-    The router supports only `sha256_cbor`, because the bytes of pickle are no stable format. For any other algorithm, the
+    The router supports only `sha256_cbor`, because pickle's output is not a stable format. For any other algorithm, the
     description states the problem.
     """
     algorithm = config.cache_config.prefix_caching_hash_algo

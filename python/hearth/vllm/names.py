@@ -1,6 +1,6 @@
-"""The names under which the processes of a vLLM engine report.
+"""The names under which a vLLM engine's processes report.
 
-This module imports nothing of vLLM, so that it also works in a release with which the rest of the adapter does not.
+This module imports nothing from vLLM, so that it also works in a release with which the rest of the adapter does not.
 """
 
 import os
@@ -19,15 +19,16 @@ SNAPSHOT_PATH = re.compile(r".*/models--([^/]+)/snapshots/[^/]+")
 
 
 def engine_id_of(config: Any) -> str:
-    """Returns the id of the engine without the suffix `_dpN`, which vLLM appends for each data-parallel rank.
+    """Returns the engine id without the `_dpN` suffix, which vLLM appends for each data-parallel rank.
 
-    The result is equal in the engine's HTTP frontend, which exports it as a metric, and in all ranks, which report under it.
+    The result is the same in the engine's HTTP frontend, which exports it as a metric, and in all ranks, which report under
+    it.
     """
     return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
 
 
 def names_of(config: Any, options: Mapping[str, Any] | None = None) -> EngineNames:
-    """Returns where and as what an engine reports its problems. `options` are by default those of its connector."""
+    """Returns where and under which names an engine reports its problems. `options` defaults to its connector's options."""
     if options is None:
         options = config.kv_transfer_config.kv_connector_extra_config
     rank = config.parallel_config.data_parallel_index
@@ -81,7 +82,7 @@ def _replaced_repository(name: str, command: CommandLine) -> str | None:
 
 
 def report_settings(options: Mapping[str, Any]) -> Settings:
-    """Returns the settings that reports need, from the options of a connector or a tier."""
+    """Returns the settings that reports need, from a connector's or tier's options."""
     tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") == "HearthTier"]
     if tiers:
         options = tiers[0]

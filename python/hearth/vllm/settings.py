@@ -1,4 +1,4 @@
-"""Settings of the vLLM integration."""
+"""vLLM integration settings."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -8,6 +8,6 @@ from ..engine.settings import DeviceSettings
 
 @dataclass(frozen=True)
 class Settings(DeviceSettings):
-    """The settings of `HearthConnector`, in `kv_connector_extra_config`, and those of `HearthTier`, in `secondary_tiers`."""
+    """Settings for `HearthConnector`, in `kv_connector_extra_config`, and for `HearthTier`, in `secondary_tiers`."""
 
     config_name: ClassVar[str] = "kv_connector_extra_config"

@@ -1,4 +1,4 @@
-//! Execution of jobs: calls the client and records the outcome of each block.
+//! Job execution: calls the client and records each block's outcome.
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
@@ -22,8 +22,8 @@ use super::request::{BlockOperation, PutJobOptions};
 /// Maximum total size of the payload copies that one put holds at a time. A single block may exceed the limit.
 const COPIES_BYTES_MAX: usize = 64 << 20;
 
-/// How long a put waits for its connection to release the caller's memory. The wait may begin at the deadline, so it takes only a
-/// part of the grace period (INV-DEADLINE).
+/// How long a put waits for its connection to release the caller's memory. The wait may start at the deadline, so it takes
+/// only a part of the grace period (INV-DEADLINE).
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(DEADLINE_GRACE_MS / 2);
 
 /// The state that all jobs of a client share.
@@ -88,7 +88,7 @@ impl JobExecutor {
         lookup.expect("the job has validated the number of keys")
     }
 
-    /// Looks blocks up, and records the fastest tier of each or the reason of its miss.
+    /// Looks blocks up, and records each block's fastest tier or miss reason.
     pub(super) async fn lookup(&self, runs: &[LookupRun], job: &JobHandle, until: Instant) {
         let lookup = &self.look_up(runs, until).await;
         self.record_misses(lookup, job);
@@ -105,8 +105,8 @@ impl JobExecutor {
         self.get_located(&lookup, job, options, until).await;
     }
 
-    /// Waits for the turn of a get within its load, and reads its blocks from where the load has found them. `timeout`
-    /// starts with the turn.
+    /// Waits until the load lets a get start, and reads its blocks from the locations that the load has found. `timeout`
+    /// counts from that start.
     pub(super) async fn get_in_load(
         &self,
         chain: &Chain,
@@ -326,7 +326,7 @@ impl JobExecutor {
         }
     }
 
-    /// Records the reason of each miss of a lookup.
+    /// Records the reason for each miss in a lookup.
     fn record_misses(&self, lookup: &LookupResult, job: &JobHandle) {
         if lookup.source().is_none() {
             self.breaker.report_failure();

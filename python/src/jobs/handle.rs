@@ -1,4 +1,4 @@
-//! Jobs: their outcomes so far, the caller's memory that they use, and queues of completed ones.
+//! Jobs: their outcomes so far, the caller's memory that they use, and completion queues.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -16,9 +16,9 @@ use tokio::task::AbortHandle;
 
 use super::memory::{BlockMemory, gpus_of};
 
-/// The outcome of one block. Success is the tier of the block, or `stored`, `existed`, `removed`, `demoted`, `retained`,
-/// `pinned` or `claimed`. A failure is the reason, such as `not_stored`, `unknown`, `deadline`, `unreachable`,
-/// `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or [`WRONG_SIZE`].
+/// One block's outcome. Success is the block's tier, or `stored`, `existed`, `removed`, `demoted`, `retained`, `pinned` or
+/// `claimed`. A failure is the reason, such as `not_stored`, `unknown`, `deadline`, `unreachable`, `overloaded`, `full`,
+/// `corrupt`, `refused`, `claimed_by_other` or [`WRONG_SIZE`].
 pub(crate) type BlockOutcome = Result<&'static str, &'static str>;
 
 /// Outcome reported for a block whose length differs from the length of the caller's memory.
@@ -28,14 +28,14 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A job, shared by its caller and the threads that execute it.
 ///
-/// *Invariants*: nothing is written to the caller's memory once the job has ended (INV-HARMLESS). Before the
-/// end becomes visible, the job revokes access to the memory, which waits for copies in progress. A GPU that
-/// hangs therefore keeps its jobs from ending.
+/// *Invariants*: nothing is written to the caller's memory once the job has finished (INV-HARMLESS). Before its completion
+/// becomes visible, the job revokes access to the memory, which waits for copies in progress. A GPU that hangs therefore
+/// keeps its jobs from finishing.
 pub(crate) struct JobHandle {
     id: u64,
     trace_id: TraceId,
     deadline: Instant,
-    /// Number of consecutive outcomes that belong to one key of the caller.
+    /// Number of consecutive outcomes per caller key.
     parts: usize,
     block_state: Mutex<BlockState>,
     status: Mutex<JobStatus>,
@@ -43,18 +43,18 @@ pub(crate) struct JobHandle {
 }
 
 struct BlockState {
-    /// True from the moment when the job begins to end. The outcomes are then final.
+    /// True once the job starts finishing. The outcomes are then final.
     is_closed: bool,
     outcomes: Vec<BlockOutcome>,
     /// Write access to `memory`. Declared before `memory`, so that it is dropped and thereby revoked first.
     bufs: Arc<[EngineBuf]>,
-    /// The destination of each block of a get. Empty for other jobs, and after the caller has taken it back.
+    /// Each block's destination in a get. Empty for other jobs, and after the caller has taken it back.
     memory: Vec<BlockMemory>,
 }
 
 struct JobStatus {
     has_ended: bool,
-    /// Queues to notify when the job ends.
+    /// Queues to notify when the job finishes.
     queues: Vec<Arc<CompletedJobs>>,
     /// The task that executes the job.
     task: Option<AbortHandle>,
@@ -62,7 +62,7 @@ struct JobStatus {
 
 impl JobHandle {
     /// Creates a job for `keys` keys with `parts` blocks each. Every block has `outcome` until the job records another one.
-    /// `memory` has the destination of each block of a get, and is empty for other jobs.
+    /// `memory` holds each block's destination for a get, and is empty for other jobs.
     pub(super) fn new(
         keys: usize,
         parts: usize,
@@ -97,12 +97,12 @@ impl JobHandle {
         self.trace_id
     }
 
-    /// The deadline. The job may end slightly later.
+    /// The deadline. The job may finish slightly later.
     pub(crate) fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// Whether the job has ended and the caller may use the memory again. Never blocks.
+    /// Whether the job has finished and the caller may use the memory again. Never blocks.
     pub(crate) fn has_ended(&self) -> bool {
         self.status.lock().has_ended
     }
@@ -113,19 +113,19 @@ impl JobHandle {
         block_state.outcomes.chunks(self.parts).map(combine_parts).collect()
     }
 
-    /// Returns the memory of a get after the job has ended.
+    /// Returns a get's memory after the job has finished.
     pub(crate) fn take_memory(&self) -> Vec<BlockMemory> {
         std::mem::take(&mut self.block_state.lock().memory)
     }
 
-    /// Waits for the end of the job until `until`. Returns whether it has ended.
+    /// Waits until the job finishes or `until` passes. Returns whether it has finished.
     pub(crate) fn wait_until(&self, until: Instant) -> bool {
         let mut status = self.status.lock();
         self.ended.wait_while_until(&mut status, |status| !status.has_ended, until);
         status.has_ended
     }
 
-    /// Ends the job now. Later outcomes are ignored, and nothing more is written to the memory.
+    /// Cancels the job immediately. Later outcomes are ignored, and nothing more is written to the memory.
     pub(crate) fn cancel(self: &Arc<Self>) {
         self.end();
         let task = self.status.lock().task.take();
@@ -134,7 +134,7 @@ impl JobHandle {
         }
     }
 
-    /// Adds the job to `queue` when it ends, or at once if it has ended.
+    /// Adds the job to `queue` when it finishes, or immediately if it has already finished.
     pub(crate) fn notify(self: &Arc<Self>, queue: &Arc<CompletedJobs>) {
         let mut status = self.status.lock();
         if status.has_ended {
@@ -153,7 +153,7 @@ impl JobHandle {
         }
     }
 
-    /// Makes the outcomes final, revokes access to the memory, and only then reports the end. It may be called repeatedly.
+    /// Makes the outcomes final, revokes access to the memory, and only then reports completion. It may be called repeatedly.
     pub(super) fn end(self: &Arc<Self>) {
         let mut block_state = self.block_state.lock();
         block_state.is_closed = true;
@@ -181,8 +181,7 @@ impl JobHandle {
         gpus_of(&self.block_state.lock().memory)
     }
 
-    /// Returns buffers for the blocks at `indices` that write directly to the caller's memory. Empty if the
-    /// job has ended.
+    /// Returns buffers for the blocks at `indices` that write directly to the caller's memory. Empty if the job has finished.
     pub(super) fn buffers(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, BlockBuf)> {
         let mut block_state = self.block_state.lock();
         if block_state.is_closed {
@@ -204,7 +203,7 @@ impl JobHandle {
         blocks
     }
 
-    /// Records that a block has arrived in the caller's memory, unless the job has ended.
+    /// Records that a block has arrived in the caller's memory, unless the job has finished.
     pub(super) fn record_hit(&self, index: usize, hit: &Hit) {
         let mut block_state = self.block_state.lock();
         if block_state.is_closed {
@@ -214,7 +213,7 @@ impl JobHandle {
         block_state.outcomes[index] = if is_whole { Ok(hit.tier.as_str()) } else { Err(WRONG_SIZE) };
     }
 
-    /// Runs `future` on `runtime`. The job ends with the future, also if that panics or is aborted.
+    /// Runs `future` on `runtime`. The job finishes with the future, even if the future panics or is aborted.
     pub(super) fn spawn(
         self: &Arc<Self>,
         runtime: &Runtime,
@@ -229,8 +228,8 @@ impl JobHandle {
     }
 }
 
-/// Returns the outcome of a key from those of its parts, of which there is at least one. The key gets its worst outcome:
-/// the first failure, or else the slowest tier of a part, or else the outcome of the first part.
+/// Combines the outcomes of a key's parts, which must not be empty. The key gets the worst outcome: the first failure, or
+/// else the slowest tier, or else the first part's outcome.
 fn combine_parts(parts: &[BlockOutcome]) -> BlockOutcome {
     if let Some(first_failure) = parts.iter().find(|outcome| outcome.is_err()) {
         return *first_failure;
@@ -243,7 +242,7 @@ fn combine_parts(parts: &[BlockOutcome]) -> BlockOutcome {
     parts[0]
 }
 
-/// Ends a job when its task ends for any reason.
+/// Finishes a job when its task exits for any reason.
 struct EndOnDrop {
     job: Arc<JobHandle>,
 }
@@ -270,7 +269,7 @@ impl CompletedJobs {
         Ok(Self { ended: Mutex::default(), event: event.into() })
     }
 
-    /// Adds a job that has ended, and makes the eventfd readable.
+    /// Adds a finished job, and makes the eventfd readable.
     pub(super) fn push(&self, job: Arc<JobHandle>) {
         let mut ended = self.ended.lock();
         ended.push(job);
@@ -280,7 +279,7 @@ impl CompletedJobs {
         }
     }
 
-    /// Returns the jobs that have ended since the last call, in the order of their ends. Never blocks.
+    /// Returns the jobs that have finished since the last call, in completion order. Never blocks.
     pub(crate) fn drain(&self) -> Vec<Arc<JobHandle>> {
         let mut ended = self.ended.lock();
         // Fails if the caller has read the eventfd itself, which is harmless.

@@ -24,7 +24,7 @@ use super::request::{BlockOperation, JobRequest, LookupChain, PutJobOptions, dea
 use super::runtime::runtime;
 use crate::error::ClientError;
 
-/// Limit of jobs in flight per client. Further jobs end at once with misses.
+/// Maximum jobs in flight per client. Additional jobs finish immediately with misses.
 const CLIENT_JOBS_MAX: usize = 1_024;
 /// Interval at which an engine reports its load throughput to routers, if it has loaded blocks. It limits the age of the
 /// measurements from which the router estimates load times.
@@ -81,9 +81,9 @@ impl ProcessState {
 impl Drop for ProcessState {
     fn drop(&mut self) {
         if self.process_id != std::process::id() {
-            // After a fork, the sockets and the epoll instance are shared with the parent process. Closing
-            // them here would disturb its connections, so they are leaked until the process ends. The GPU
-            // driver does not work in a forked process.
+            // After a fork, the sockets and the epoll instance are shared with the parent process. Closing them here would
+            // disturb its connections, so they are leaked until the process exits. The GPU driver does not work in a forked
+            // process.
             std::mem::forget(Arc::clone(&self.executor));
             std::mem::forget(std::mem::take(&mut self.gpus));
             std::mem::forget(self.report_task.take());
@@ -93,8 +93,8 @@ impl Drop for ProcessState {
     }
 }
 
-/// Reports the load throughput of a worker to the router, and keeps the worker connected to its own node, until the
-/// executor is dropped.
+/// Reports a worker's load throughput to the router, and keeps the worker connected to its local node, until the executor is
+/// dropped.
 async fn report_periodically(executor: Weak<JobExecutor>, worker: router::ReportMeasurementsRequest) {
     loop {
         tokio::time::sleep(TRANSFER_REPORT_INTERVAL).await;
@@ -127,7 +127,7 @@ impl JobClient {
         Ok(Self { config, state, worker: Mutex::default() })
     }
 
-    /// Closes the connections after the running jobs have ended.
+    /// Closes the connections after the running jobs have finished.
     pub(crate) fn close(&self) {
         *self.state.lock() = None;
     }
@@ -177,7 +177,7 @@ impl JobClient {
         Ok(())
     }
 
-    /// Runs [`hearth_client::Diagnostics::probe_gpu`] and waits for it. The result is `None` also if no node answers.
+    /// Runs [`hearth_client::Diagnostics::probe_gpu`] and waits for it. The result is also `None` if no node responds.
     ///
     /// # Errors
     /// As [`JobClient::attach`].
@@ -193,7 +193,7 @@ impl JobClient {
         }
     }
 
-    /// Starts one lookup of all `chains`. The job has their blocks in this order.
+    /// Starts one lookup for all `chains`. The job lists their blocks in order.
     ///
     /// # Errors
     /// [`ClientError::Closed`]. [`ClientError::Request`] if the deadline is out of range, or there are too many keys.
@@ -211,10 +211,10 @@ impl JobClient {
         })
     }
 
-    /// Starts an operation that needs no memory of the caller.
+    /// Starts an operation that needs no caller memory.
     ///
     /// # Errors
-    /// [`ClientError::Closed`] and the error of [`JobRequest::check_single_part`].
+    /// [`ClientError::Closed`] and the error from [`JobRequest::check_single_part`].
     pub(crate) fn submit(
         &self,
         request: JobRequest,
@@ -228,11 +228,11 @@ impl JobClient {
         })
     }
 
-    /// Reads the stored blocks into `memory`, which belongs to the job until it ends. Nothing is written to
-    /// it afterwards. A get of a `load` waits for its turn there, and its deadline begins only then.
+    /// Reads the stored blocks into `memory`, which the job owns until it finishes. Nothing is written to it afterwards. A
+    /// get in a `load` waits until the load lets it start, and its deadline counts from that start.
     ///
     /// # Errors
-    /// [`ClientError::Closed`], and the errors of [`JobRequest::check`].
+    /// [`ClientError::Closed`], and the errors from [`JobRequest::check`].
     pub(crate) fn submit_get(
         &self,
         mut request: JobRequest,
@@ -256,7 +256,7 @@ impl JobClient {
         })
     }
 
-    /// Starts the lookup of a load with these blocks. The caller may end the load after `slack` without progress.
+    /// Starts the lookup for a load with these blocks. The caller may cancel the load after `slack` without progress.
     ///
     /// # Errors
     /// [`ClientError::Closed`].
@@ -275,15 +275,15 @@ impl JobClient {
         }
 
         let client = executor.breaker.client().clone();
-        // The lookup ends at its timeout even if the load ends earlier, so that the client learns of a silent node.
+        // The lookup runs until its timeout even if the load ends earlier, so that the client detects an unresponsive node.
         runtime.spawn(with_trace(Some(trace), async move {
             sender.send_replace(Some(Arc::new(client.locate_load(&keys, Some(timeout)).await)));
         }));
         Ok(Load::new(locations, slack))
     }
 
-    /// Stores blocks. `memory` is read until the job ends, or shortly after the deadline. A block that
-    /// changes in the meantime is not stored.
+    /// Stores blocks. `memory` is read until the job finishes, or shortly after the deadline. A block that changes in the
+    /// meantime is not stored.
     ///
     /// # Errors
     /// As [`JobClient::submit_get`].
@@ -373,7 +373,7 @@ impl JobClient {
         Ok((*runtime, executor.breaker.client().clone()))
     }
 
-    /// Creates a job that executes `work` for the chain of `request`. `memory` is the destination of a get.
+    /// Creates a job that executes `work` for `request`'s chain. `memory` is a get's destination.
     fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: JobRequest,
@@ -388,7 +388,8 @@ impl JobClient {
         })
     }
 
-    /// Creates a job for `count` keys with `parts` blocks each. A job without keys, or without resources, ends at once.
+    /// Creates a job for `count` keys with `parts` blocks each. A job without keys, or without resources, finishes
+    /// immediately.
     fn spawn_job<F: Future<Output = ()> + Send + 'static>(
         &self,
         count: usize,

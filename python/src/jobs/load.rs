@@ -1,4 +1,4 @@
-//! Loads: many gets that share one lookup, and that start one after the other without the interpreter's lock.
+//! Loads: many gets that share one lookup, and that start one after the other without the GIL.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use super::memory::BlockMemory;
 
 /// What the gets of one load share.
 pub(crate) struct Load {
-    /// `None` until the lookup has ended. The channel is closed without a value if the store is unavailable.
+    /// `None` until the lookup has finished. The channel is closed without a value if the store is unavailable.
     locations: watch::Receiver<Option<Arc<BlockLocations>>>,
     window: watch::Sender<GetWindow>,
-    /// The time without progress after which the owner may end the load.
+    /// The time without progress after which the owner may cancel the load.
     slack: Duration,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct GetTicket {
     pub(super) shared_block_bytes: Option<usize>,
 }
 
-/// Decides which gets of a load have started. They start in the order of their numbers.
+/// Decides which gets in a load have started. They start in numerical order.
 struct GetWindow {
     /// A further get starts while fewer bytes are in flight.
     bytes_max: usize,
@@ -48,7 +48,7 @@ struct GetWindow {
 }
 
 impl Load {
-    /// Creates a load whose gets start at once, until [`Self::set_window`] limits them.
+    /// Creates a load whose gets start immediately, until [`Self::set_window`] limits them.
     pub(super) fn new(locations: watch::Receiver<Option<Arc<BlockLocations>>>, slack: Duration) -> Arc<Self> {
         let window = GetWindow {
             bytes_max: usize::MAX,
@@ -69,7 +69,7 @@ impl Load {
         });
     }
 
-    /// Returns how many of the first gets have started or have ended.
+    /// Returns how many leading gets have started or finished.
     pub(crate) fn started_count(&self) -> u64 {
         self.window.borrow().started_count()
     }

@@ -1,4 +1,4 @@
-//! The memory of blocks, which Python objects own and jobs access without the interpreter's lock.
+//! Block memory, which Python objects own and jobs access without the GIL.
 #![allow(unsafe_code)] // Accesses the memory without the interpreter's lock.
 
 use std::convert::Infallible;
@@ -19,7 +19,7 @@ pub(crate) enum BlockMemory {
 }
 
 impl BlockMemory {
-    /// Returns the length of the memory in bytes, which must equal the length of the block.
+    /// Returns the memory's length in bytes, which must equal the block length.
     pub(crate) fn block_bytes(&self) -> usize {
         match self {
             Self::Host(pieces) => pieces.iter().map(|piece| piece.len).sum(),
@@ -96,8 +96,8 @@ impl HostMemory {
     }
 }
 
-/// Returns the bytes of a block in host memory. A single piece is not copied: the payload then holds a clone of `lease`
-/// until its last read.
+/// Returns a block's bytes in host memory. A single piece is not copied: the payload then holds a clone of `lease` until its
+/// last read.
 pub(super) fn host_payload(mut pieces: Vec<HostMemory>, lease: &PayloadLease) -> Bytes {
     if pieces.len() == 1 {
         return Bytes::from_owner(PayloadOwner { piece: pieces.remove(0), _lease: lease.clone() });
@@ -141,7 +141,7 @@ pub(super) struct PayloadRelease {
     receiver: mpsc::Receiver<Infallible>,
 }
 
-/// Returns a new lease, and the means to wait for its end.
+/// Returns a new lease, and a handle to wait for its release.
 pub(super) fn payload_lease() -> (PayloadLease, PayloadRelease) {
     let (sender, receiver) = mpsc::channel(1);
     (PayloadLease { _sender: sender }, PayloadRelease { receiver })

@@ -1,16 +1,16 @@
 //! Jobs that move blocks to and from memory that an engine owns.
 //!
-//! [`JobClient`] submits jobs, and a [`JobHandle`] is a running or completed job. Threads of this library execute the
-//! jobs, so a caller waits for the store only if it wants to. Every job ends by its deadline, and the engine's memory is
-//! not accessed afterwards. A store that does not respond in time makes its blocks misses.
+//! [`JobClient`] submits jobs, and a [`JobHandle`] is a running or completed job. This library's threads execute the jobs, so
+//! a caller waits for the store only if it wants to. Every job finishes by its deadline, and the engine's memory is not
+//! accessed afterwards. A store that does not respond in time makes its blocks misses.
 //!
 //! | Where | What |
 //! |---|---|
-//! | `job_client.rs`, `request.rs` | submission of jobs, and validation of their arguments |
-//! | `handle.rs` | state of a job, and queues of completed ones |
-//! | `load.rs` | gets that share a lookup and a limit of bytes in flight |
-//! | `executor.rs`, `runtime.rs` | execution on a set of threads per process |
-//! | `memory.rs`, `checksums.rs` | the memory of blocks, on the host or on a GPU, and the checksums of a put |
+//! | `job_client.rs`, `request.rs` | job submission and argument validation |
+//! | `handle.rs` | job state and completion queues |
+//! | `load.rs` | gets that share a lookup and an in-flight byte limit |
+//! | `executor.rs`, `runtime.rs` | execution on a per-process thread pool |
+//! | `memory.rs`, `checksums.rs` | block memory, on the host or on a GPU, and put checksums |
 
 mod checksums;
 mod executor;

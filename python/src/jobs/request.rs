@@ -1,4 +1,4 @@
-//! Arguments of jobs, and their validation.
+//! Job arguments and their validation.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::error::ClientError;
 /// Settings that apply to all blocks of one put job.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PutJobOptions {
-    /// Number of blocks before the first of these in the prompt.
+    /// Number of blocks that precede these blocks in the prompt.
     pub(crate) depth: u32,
     /// What the blocks are to their prompt.
     pub(crate) kind: BlockKind,
@@ -40,19 +40,19 @@ pub(crate) enum BlockOperation {
     Pin {
         /// Random bytes that identify the pin.
         id: [u8; 16],
-        /// Time after which the pin ends.
+        /// Time after which the pin expires.
         ttl: Duration,
     },
     /// Claims the first missing block, so that other workers wait for it, or waits for the worker that has claimed it.
     Claim {
         /// Identifies the worker and its request, in 1 to 128 bytes.
         claimant: Vec<u8>,
-        /// Time after which the claim ends if the block is not stored.
+        /// Time after which the claim expires if the block is not stored.
         ttl: Duration,
     },
 }
 
-/// The parts of each segment that a job addresses. Every part is a block of its own. By default a segment has one.
+/// The parts of each segment that a job addresses. Every part is a separate block. By default a segment has one.
 #[derive(Debug, Clone)]
 pub(crate) struct SegmentParts {
     indices: Range<u16>,
@@ -73,7 +73,7 @@ impl SegmentParts {
         Ok(Self { indices, count })
     }
 
-    /// Returns the keys of the selected parts of a segment.
+    /// Returns the keys for a segment's selected parts.
     pub(crate) fn keys(&self, layout: LayoutId, hash: &PrefixHash) -> impl Iterator<Item = BlockKey> + use<> {
         let segment_key = BlockKey::derive(layout, hash);
         let part_count = self.count;
@@ -138,8 +138,7 @@ pub(crate) struct JobRequest {
 }
 
 impl JobRequest {
-    /// Creates a request for consecutive blocks of a prompt, by the engine's prefix hashes. The deadline
-    /// starts now.
+    /// Creates a request for consecutive prompt blocks, by the engine's prefix hashes. The deadline starts now.
     ///
     /// # Errors
     /// [`ClientError::Request`] if the deadline is out of range, or there are too many keys.
@@ -202,7 +201,7 @@ impl JobRequest {
     }
 }
 
-/// Returns the end of a job that starts now, or an error if `deadline_ms` is out of range.
+/// Returns the deadline for a job that starts now, or an error if `deadline_ms` is out of range.
 pub(super) fn deadline_after(deadline_ms: u64) -> Result<Instant, ClientError> {
     if !(1..=CALL_DEADLINE_MS_MAX).contains(&deadline_ms) {
         return Err(ClientError::Request(format!(

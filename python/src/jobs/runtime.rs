@@ -1,4 +1,4 @@
-//! The tokio runtime that executes jobs, shared by all clients of a process.
+//! The tokio runtime that executes jobs, shared by all clients in a process.
 
 use std::io;
 
@@ -7,8 +7,8 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Threads on a small host. They copy and checksum blocks, and four can handle two or three fast network links.
 const SMALL_HOST_THREADS_MAX: usize = 4;
-/// On a large host, a process takes 1/N of the processors, where N is this value. Each of eight GPUs has a process, and half
-/// of the processors remain for the engine and the node.
+/// On a large host, a process takes 1/N of the processors, where N is this value. With eight GPUs and one process each, half
+/// the processors remain for the engine and the node.
 const LARGE_HOST_DIVISOR: usize = 16;
 
 /// The runtime that was started last. A forked process needs a new one, because threads do not survive a fork.
@@ -20,10 +20,10 @@ struct ProcessRuntime {
     runtime: &'static Runtime,
 }
 
-/// Returns the runtime of this process, which exists until the process ends.
+/// Returns this process's runtime, which lives until the process exits.
 ///
-/// The lock cannot be held by another thread during a fork: Python code calls this function with the
-/// interpreter's lock, and forks with it too.
+/// The lock cannot be held by another thread during a fork: Python code calls this function while it holds the GIL, and also
+/// holds the GIL when it forks.
 pub(super) fn runtime() -> io::Result<&'static Runtime> {
     let mut current = PROCESS_RUNTIME.lock();
     let process_id = std::process::id();

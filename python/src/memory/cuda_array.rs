@@ -1,4 +1,4 @@
-//! Memory of GPU arrays without DLPack support, such as those of Numba.
+//! Memory access for GPU arrays without DLPack support, such as Numba arrays.
 //!
 //! *Source*: the CUDA Array Interface, version 3.
 #![allow(unsafe_code)] // Trusts the producer's description of its memory.
@@ -13,8 +13,8 @@ use crate::jobs::JobClient;
 
 /// The driver's default stream, which is used for arrays that do not name one.
 const LEGACY_STREAM: u64 = 1;
-/// First version of the CUDA Array Interface in which an array names its stream. A stream of `None` means that no
-/// synchronization is necessary.
+/// First CUDA Array Interface version in which an array names its stream. A `None` stream means that no synchronization is
+/// necessary.
 const STREAM_SINCE: u32 = 3;
 
 /// Returns the memory of a GPU array; `None` if the object is not one.

@@ -1,6 +1,6 @@
-//! Memory of tensors without the buffer protocol, such as those of torch, on the host or on a GPU.
+//! Memory access for tensors without the buffer protocol, such as torch tensors, on the host or on a GPU.
 //!
-//! *Source*: `dlpack.h` 0.8 and the Python specification of DLPack.
+//! *Source*: `dlpack.h` 0.8 and the DLPack Python specification.
 #![allow(unsafe_code)] // Reads the producer's structure in a capsule.
 
 use std::ffi::c_void;
@@ -51,7 +51,7 @@ pub(super) fn memory_part(
     Some(of_tensor(object, &device, requirements, jobs))
 }
 
-/// Returns the memory of a tensor. `device` is the result of its `__dlpack_device__`.
+/// Returns a tensor's memory. `device` is the result of its `__dlpack_device__`.
 fn of_tensor(
     object: &Bound<'_, PyAny>,
     device: &Bound<'_, PyAny>,
@@ -135,7 +135,7 @@ impl DlTensor {
         Some(total_bits.div_ceil(8))
     }
 
-    /// Returns the number of elements; `None` if they are not adjacent in the order of their indices, or the number overflows.
+    /// Returns the element count; `None` if the elements are not contiguous in index order, or the count overflows.
     fn contiguous_element_count(&self) -> Option<i64> {
         let dimensions = usize::try_from(self.dimensions).ok()?;
         if dimensions == 0 {

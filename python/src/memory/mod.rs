@@ -1,4 +1,4 @@
-//! Conversion of Python objects to the memory of blocks.
+//! Conversion of Python objects to block memory.
 #![allow(unsafe_code)] // Takes the addresses of memory that Python objects export.
 
 mod cuda_array;
@@ -56,9 +56,9 @@ impl FloatType {
         }
     }
 
-    /// Parses the element format of a buffer.
+    /// Parses a buffer's element format.
     ///
-    /// *Source*: the codes of Python's module `struct`.
+    /// *Source*: the format codes in Python's `struct` module.
     fn of_format(format: &[u8]) -> Option<Self> {
         match format {
             [b'e'] | [b'@' | b'=' | b'<' | b'>' | b'!', b'e'] => Some(Self::F16),

@@ -1,7 +1,8 @@
-//! The check of a data folder's formats, which precedes every write to the folder (INV-UPGRADE).
+//! The data directory format check, which runs before any write to the directory (INV-UPGRADE).
 //!
-//! A start changes files even if it then fails: it counts itself, and RocksDB rewrites a database that it opens. This check
-//! only reads, so a build that cannot use a folder leaves it to the build that can. Damage is left to the start.
+//! Even a failed start changes files: it increments the start counter, and RocksDB rewrites any database that it opens. This
+//! check is read-only, so an incompatible build leaves the directory intact for a compatible one. Detecting damage is left to
+//! startup.
 
 use std::path::Path;
 
@@ -13,15 +14,15 @@ use crate::purge::DISK_TIER_FOLDER;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Why this build cannot use a data folder.
+/// Why this build cannot use a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// A later build has written a part of the folder.
+    /// A newer build has written part of the data directory.
     #[error("{cause}. Nothing was changed; use {version}")]
     Later {
         /// The part and its format.
         cause: String,
-        /// The version of Hearth that reads the folder.
+        /// The Hearth version that can read the data directory.
         version: String,
     },
     /// `identity.json` is from an earlier build, or cannot be read.
@@ -35,7 +36,8 @@ pub enum FormatError {
     Store(OpenError),
 }
 
-/// Checks that this build reads everything that a node with these settings has stored. A node may be using the folder.
+/// Checks that this build can read everything that a node with these settings has stored. Safe to call while a node is using
+/// the data directory.
 ///
 /// # Errors
 /// [`FormatError`], which names the version to use.
@@ -51,7 +53,7 @@ pub fn check_formats(config: &Config) -> Result<(), FormatError> {
     })
 }
 
-/// Checks that this build reads the identity, the Raft logs and the snapshots in a data folder.
+/// Checks that this build can read the identity, the Raft logs and the snapshots in a data directory.
 ///
 /// # Errors
 /// [`FormatError`], which names the version to use.

@@ -1,4 +1,4 @@
-//! Limit for the long computations that requests cause (INV-BOUND).
+//! Concurrency limit for long computations triggered by requests (INV-BOUND).
 
 use std::sync::LazyLock;
 
@@ -13,13 +13,13 @@ static COMPUTATIONS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new(COMPUTATIONS_MIN.max(core_count - core_count / 4))
 });
 
-/// Runs `work` on a thread for blocking work, so that it does not delay other requests.
+/// Runs `work` on a blocking thread, so that it does not delay other requests.
 ///
-/// *Cancel safety*: work that has not started is dropped, so requests of closed connections do not accumulate.
+/// *Cancel safety*: work that has not started is dropped, so requests from closed connections do not accumulate.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let permit = COMPUTATIONS.acquire().await;
     let task = tokio::task::spawn_blocking(move || {
-        // The work continues if the caller is cancelled, so it keeps the permit until it ends.
+        // The work continues if the caller is cancelled, so it keeps the permit until it finishes.
         let _permit = permit;
         work()
     });

@@ -1,4 +1,4 @@
-//! Code that the services of a node (`hearth-server`) share with the router's service (`hearth-router-service`).
+//! Code that a node's services (`hearth-server`) share with the router's service (`hearth-router-service`).
 //!
 //! Both run in one process. They share the limit for long computations and the histograms, and parse and refuse gRPC
 //! requests by the same rules.

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// Unit of the budgets. Sizes are rounded up to it.
 const PERMIT_BYTES: usize = 1 << 10;
 
-/// Memory for the blocks of requests in progress, shared by all connections. Clones share the budget.
+/// Memory for in-flight requests' blocks, shared by all connections. Clones share the budget.
 #[derive(Clone)]
 pub struct MemoryBudget {
     permits: Arc<Semaphore>,
@@ -23,13 +23,13 @@ pub struct BudgetPermit {
 }
 
 impl MemoryBudget {
-    /// Creates a budget of at least the largest possible block, so that every block can be transferred.
+    /// Creates a budget of `bytes`, but no smaller than the largest possible block, so that every block can be transferred.
     pub fn new(bytes: usize) -> Self {
         let permit_count = bytes.max(BLOCK_BYTES_MAX).div_ceil(PERMIT_BYTES);
         Self { permits: Arc::new(Semaphore::new(permit_count)), permit_count }
     }
 
-    /// Size of the budget.
+    /// Budget size in bytes.
     pub fn limit_bytes(&self) -> usize {
         self.permit_count * PERMIT_BYTES
     }
@@ -53,10 +53,10 @@ impl MemoryBudget {
     }
 }
 
-/// Returns how many bytes of an arena the payloads that are arriving at one port may occupy together.
+/// Returns how many arena bytes the payloads arriving at one port may occupy together.
 ///
-/// The limit is a quarter of the arena. If that is too little for a peer to send two of the largest blocks at once, the
-/// limit grows, to half of the arena at most.
+/// The limit is a quarter of the arena. If that is too little for a peer to send two maximum-size blocks concurrently, the
+/// limit grows, up to half the arena.
 pub fn receive_bytes_max(arena_bytes: u64) -> usize {
     let arena_bytes = usize::try_from(arena_bytes).unwrap_or(usize::MAX);
     // A single peer may use two thirds of the limit, so a limit of three blocks lets it send two.

@@ -1,4 +1,4 @@
-//! The other nodes of the cluster: which of them serve, and gRPC channels to them.
+//! The cluster's other nodes: which ones are serving, and gRPC channels to them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The estimate of the time that a drain or an erasure still needs.
+//! Estimates the remaining time for a drain or an erasure.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! The restart of background work after a panic.
+//! Restarts background work after a panic.
 //!
-//! The end of one of its tasks stops a node. Work that only observes, or whose state callers report again, must not have
-//! that effect, because engines depend on the node and not on that work (INV-HARMLESS).
+//! A node stops when any of its tasks exits. Work that only observes, or whose state callers report again, must not have that
+//! effect, because engines depend on the node and not on that work (INV-HARMLESS).
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use futures::FutureExt;
 /// Pause before a restart, so that work that panics every time does not occupy a thread.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// Runs the future that `start` returns until it ends. After a panic, logs `name` and starts the work again.
+/// Runs the future that `start` returns to completion. After a panic, logs `name` and restarts the work.
 ///
-/// A panic may leave the data of the work half updated, so no block and no replicated state may depend on that data.
+/// A panic may leave the work's data half updated, so no block and no replicated state may depend on that data.
 pub async fn restart_after_panics<F: Future<Output = ()>>(name: &'static str, start: impl Fn() -> F) {
     while AssertUnwindSafe(start()).catch_unwind().await.is_err() {
         tracing::error!(

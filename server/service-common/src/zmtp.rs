@@ -20,11 +20,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::{BudgetPermit, MemoryBudget};
 
-/// Longest time to connect to a publisher, with the handshake. A stopped process keeps its port open, but never completes
+/// Timeout for connecting to a publisher, including the handshake. A stopped process keeps its port open, but never completes
 /// the handshake.
 pub const PUBLISHER_CONNECT_MS: u64 = 2_000;
-/// Time after which the port of a silent publisher is probed, and after which an unreachable one
-/// counts as restarted.
+/// Time after which a silent publisher's port is probed, and after which an unreachable one counts as restarted.
 pub const PUBLISHER_IDLE_MS: u64 = 10_000;
 /// Largest number of parts in a message. Engines send up to three, and replays add an empty one.
 const PARTS_MAX: usize = 8;
@@ -35,14 +34,14 @@ const MESSAGE_BYTES_MAX: usize = EVENT_BATCH_BYTES_MAX + 4096;
 const SMALL_MESSAGE_BYTES: usize = 32 << 10;
 /// Size above which a message uses another budget, so that a few large ones cannot displace the usual ones.
 const LARGE_MESSAGE_BYTES: usize = 1 << 20;
-/// Limits of the messages of all publishers that are being received or applied.
+/// Limits on the messages being received or applied, across all publishers.
 const USUAL_MESSAGES_BYTES_MAX: usize = 128 << 20;
 const LARGE_MESSAGES_BYTES_MAX: usize = 256 << 20;
 /// Buffer space for one read.
 const READ_BYTES: usize = 16 << 10;
 
 const GREETING_BYTES: usize = 64;
-/// Positions of the first and the last byte of the signature in a greeting. The bytes between them are padding.
+/// Offsets of the signature's first and last bytes in a greeting. The bytes between them are padding.
 const SIGNATURE_START: usize = 0;
 const SIGNATURE_END: usize = 9;
 /// Position of the major version in a greeting.
@@ -50,21 +49,21 @@ const MAJOR_VERSION: usize = 10;
 /// The place of the security mechanism's name in a greeting. Zeros follow a shorter name.
 const MECHANISM: Range<usize> = 12..32;
 
-/// Flag of a frame that is not the last part of its message.
+/// Flag for a frame that is not the last part in its message.
 const MORE: u8 = 1;
-/// Flag of a frame whose length has eight bytes instead of one.
+/// Flag for a frame whose length has eight bytes instead of one.
 const LONG: u8 = 2;
-/// Flag of a frame that is a command, and no part of a message.
+/// Flag for a frame that is a command rather than a message part.
 const COMMAND: u8 = 4;
-/// Length of the flags and the length field of a frame without the flag [`LONG`].
+/// Size of a frame's flags and length field without the [`LONG`] flag.
 const SHORT_HEAD_BYTES: usize = 2;
-/// Length of the flags and the length field of a frame with the flag [`LONG`].
+/// Size of a frame's flags and length field with the [`LONG`] flag.
 const LONG_HEAD_BYTES: usize = 9;
 
 static USUAL_MESSAGES: LazyLock<MemoryBudget> = LazyLock::new(|| MemoryBudget::new(USUAL_MESSAGES_BYTES_MAX));
 static LARGE_MESSAGES: LazyLock<MemoryBudget> = LazyLock::new(|| MemoryBudget::new(LARGE_MESSAGES_BYTES_MAX));
 
-/// Reason why a connection failed.
+/// Why a connection failed.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ZmtpError {
@@ -132,7 +131,7 @@ impl ZmtpSocket {
     /// Connects to a ROUTER socket at `host:port`, to send requests.
     ///
     /// # Errors
-    /// The errors of [`Self::connect_subscriber`].
+    /// As for [`Self::connect_subscriber`].
     pub async fn connect_dealer(authority: &str) -> Result<Self, ZmtpError> {
         Self::connect(authority, "DEALER").await
     }
@@ -200,7 +199,7 @@ impl ZmtpSocket {
         Ok(self.stream.write_all(&encode_frame(COMMAND, &ready)).await?)
     }
 
-    /// Waits for the peer's READY command, which ends the handshake. Fails if the peer sends ERROR or a message instead,
+    /// Waits for the peer's READY command, which completes the handshake. Fails if the peer sends ERROR or a message instead,
     /// and skips other commands.
     async fn receive_ready(&mut self) -> Result<(), ZmtpError> {
         loop {
@@ -245,7 +244,7 @@ impl ZmtpSocket {
             let Frame { flags, body } = self.read_frame().await?;
             if flags & COMMAND != 0 {
                 self.answer_ping(&body);
-                // A command between the parts of a message does not extend the deadline of the message.
+                // A command between message parts does not extend the message's deadline.
                 if self.parts.is_empty() {
                     self.waiting_since = None;
                 }
@@ -273,8 +272,8 @@ impl ZmtpSocket {
         self.replies = encode_frame(COMMAND, &pong);
     }
 
-    /// Takes the permit for the memory of the message that [`Self::recv`] has returned last; `None` for a small
-    /// message. The caller keeps the permit as long as the message, so that the message counts against its budget.
+    /// Takes the memory permit for the message that [`Self::recv`] returned last; `None` for a small message. The caller
+    /// keeps the permit as long as the message, so that the message counts against its budget.
     pub fn take_memory(&mut self) -> Option<BudgetPermit> {
         self.memory.take()
     }
@@ -341,7 +340,7 @@ impl ZmtpSocket {
         body
     }
 
-    /// Appends the next bytes of the peer to the buffer. Only the wait for the rest of a message has a deadline.
+    /// Appends the next bytes from the peer to the buffer. Only the wait for the rest of a message has a deadline.
     async fn read(&mut self) -> Result<(), ZmtpError> {
         if self.received.is_empty() && self.received.capacity() > 2 * READ_BYTES {
             // Free a large buffer after use. There may be a thousand idle engines.

@@ -1,4 +1,4 @@
-//! Errors of the store, one enum per operation.
+//! Store errors, one enum per operation.
 
 use std::io;
 use std::path::PathBuf;
@@ -17,18 +17,18 @@ pub enum OpenError {
         /// The invalid value and what is allowed.
         detail: String,
     },
-    /// Another process, or another store in this process, has the folder open.
+    /// Another process, or another store in this process, has the directory open.
     #[error("the store at {dir} is in use by another process, stop it first: {detail}")]
     InUse {
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
         /// The error of the index.
         detail: String,
     },
-    /// A newer version of Hearth wrote the folder.
+    /// A newer version of Hearth wrote the directory.
     #[error("the store at {dir} has format {found}, and this version reads up to format {supported}")]
     NewerFormat {
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
         /// The format found there.
         found: u32,
@@ -41,7 +41,7 @@ pub enum OpenError {
          cached blocks, empty that directory, and delete or wipe slabs outside of it"
     )]
     EarlierFormat {
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
         /// The format found there.
         found: u32,
@@ -54,9 +54,9 @@ pub enum OpenError {
          To start without its cached blocks, empty the directory {dir}, and delete or wipe slabs outside of it"
     )]
     EarlierBuild {
-        /// The folder of the index, or the file or device of the slab.
+        /// The index directory, or the slab's file or device.
         path: PathBuf,
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
     },
     /// The store was created with extents of another size.
@@ -65,7 +65,7 @@ pub enum OpenError {
          old value, or delete that directory and the slabs, which hold nothing but cached blocks"
     )]
     ExtentBytesChanged {
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
         /// The extent size of the store.
         found: u64,
@@ -96,7 +96,7 @@ pub enum OpenError {
     /// The index cannot be read. Opening renames it and starts without its blocks, which are only cached.
     #[error("the index of the store at {dir} is damaged: {detail}")]
     IndexDamaged {
-        /// The folder of the NVMe tier.
+        /// The NVMe tier's directory.
         dir: PathBuf,
         /// What is damaged.
         detail: String,
@@ -115,7 +115,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Returns the message of the error, followed by that of its source in parentheses.
+    /// Returns the error message, followed by its source's message in parentheses.
     pub(crate) fn with_cause(&self) -> String {
         match std::error::Error::source(self) {
             Some(source) => format!("{self} ({source})"),
@@ -292,7 +292,7 @@ pub enum PinError {
     LimitReached {
         /// Bytes that are pinned, without this block.
         pinned_bytes: u64,
-        /// Maximum of pinned bytes: PINNED_PERMILLE_MAX of the tier.
+        /// Maximum pinned bytes: PINNED_PERMILLE_MAX of the tier.
         limit_bytes: u64,
     },
     /// The block does not fit into the pin quota of its namespace.

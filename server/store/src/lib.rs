@@ -1,10 +1,9 @@
-//! The block store of one node: a DRAM arena, slabs on NVMe, and an index of both.
+//! A node's block store: a DRAM arena, NVMe slabs, and an index over both.
 //!
-//! A caller puts a block into a slot of the arena. The block is readable there at once, and the store then
-//! writes it to NVMe. A get finds the block in the arena or reads it back from NVMe. Every record carries its
-//! id, length, generation and checksums; a record that does not match the index is a miss, never wrong bytes
-//! (INV-BYTES). The store does not know the cluster. It queues a [`hearth_proto::BlockDelta`] for every
-//! replica that it gains or loses, and its caller reports them.
+//! A caller puts a block into an arena slot. The block is readable there immediately, and the store then writes it to NVMe. A
+//! get finds the block in the arena or reads it back from NVMe. Every record carries its id, length, generation and
+//! checksums; a record that does not match the index is a miss, never wrong bytes (INV-BYTES). The store is not aware of the
+//! cluster. It queues a [`hearth_proto::BlockDelta`] for every replica that it gains or loses, and its caller reports them.
 //!
 //! ```
 //! use std::time::{Duration, Instant};
@@ -30,27 +29,26 @@
 //! }
 //! ```
 //!
-//! Start with three types: [`Store`] has the whole API, [`SlotMut`] is the memory that a caller fills for a
-//! put, and [`Lease`] gives read access to the bytes of a block.
+//! Start with three types: [`Store`] has the whole API, [`SlotMut`] is the memory that a caller fills for a put, and
+//! [`Lease`] gives read access to a block's bytes.
 //!
 //! ```text
 //! store/     the public API: configuration, gets, puts; recovery/ opens a store
 //! tiers/     state that callers and threads share; adds blocks to the tiers and removes them
-//! arena/     memory of the DRAM tier: extents, slots, leases, NUMA nodes
-//! nvme/      devices, disk formats, the volume of all slabs, the index in RocksDB (disk_index/)
-//! index/     the index in memory, and the history of evictions
-//! eviction/  the order of eviction
-//! writer/    the durability thread: writes blocks and commits changes of the index on disk
-//! sync/      locks, the clock, the queue into the durability thread
+//! arena/     the DRAM tier's memory: extents, slots, leases, NUMA nodes
+//! nvme/      devices, disk formats, the volume of all slabs, the RocksDB index (disk_index/)
+//! index/     the in-memory index and the eviction history
+//! eviction/  the eviction order
+//! writer/    the durability thread: writes blocks and commits on-disk index changes
+//! sync/      locks, the clock, the durability thread's message queue
 //! sim/       a deterministic simulation of the store, for tests (feature `sim`)
 //! ```
 //!
-//! Callers run on tokio and do not perform disk I/O. Each slab has a disk thread that owns an io_uring, or a
-//! pool of threads with blocking calls where the system forbids io_uring. The durability thread and the
-//! thread of the index in RocksDB serve all slabs.
+//! Callers run on tokio and do not perform disk I/O. Each slab has a disk thread that owns an io_uring, or a blocking thread
+//! pool where the system forbids io_uring. The durability thread and the RocksDB index thread serve all slabs.
 //!
-//! Every `async` method is cancel safe. Dropping a call loses no slot, and memory that the kernel uses stays
-//! allocated until the transfer ends.
+//! Every `async` method is cancel safe. Dropping a call leaks no slot, and memory that the kernel uses stays allocated until
+//! the transfer completes.
 
 mod arena;
 mod error;

@@ -1,4 +1,4 @@
-//! Planted bugs of the store, for `server/store/tests/planted_bugs.rs`.
+//! The store's planted bugs, for `server/store/tests/planted_bugs.rs`.
 
 hearth_proto::planted_bugs! {
     /// A write submits its footer first, and completes before the payload is written.

@@ -1,11 +1,10 @@
-//! Contents of replayed blocks: bytes that are derived from the block key, and their verification.
+//! Block contents for replays: generation from the block key, and verification.
 //!
-//! The bytes come from eight interleaved xorshift generators, which compilers turn into vector code.
-//! Generation and verification run at about the speed of memory, so that they do not distort the measurement
-//! of a store. The generators are not cryptographic. They only ensure that different blocks, and different
-//! offsets within a block, have different bytes.
+//! The bytes come from eight interleaved xorshift generators, which compilers turn into vector code. Generation and
+//! verification run at about memory speed, so that they do not distort store measurements. The generators are not
+//! cryptographic. They only ensure that different blocks, and different offsets within a block, have different bytes.
 //!
-//! This is a crate of its own, so that the dev profile can optimise it alone.
+//! This is a separate crate, so that the dev profile can optimise it alone.
 
 use hearth_proto::{BlockKey, Classified, ErrorKind};
 
@@ -16,7 +15,7 @@ const STEP_BYTES: usize = LANES * 8;
 /// The constant that SplitMix64 adds to its state in each step.
 const SPLITMIX_INCREMENT: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Bytes that do not match the key of their block.
+/// Bytes that do not match their block's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WrongBytes {
     /// A byte differs.

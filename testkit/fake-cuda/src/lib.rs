@@ -1,17 +1,17 @@
 //! Fake CUDA driver for tests on hosts without a GPU. It has the functions that the fabric calls, and verifies their
 //! use.
 //!
-//! It has eight devices, whose memory is shared memory of the host, so that a software RDMA device can write there. Copies
-//! and kernels run when a thread waits for them and not before, in a seeded order among the streams
-//! (`device/streams.rs`). It runs the source of the fabric's kernel on the CPU (`device/kernel.rs`). If a call violates a condition of the
-//! real driver, or two streams access memory without an order between them, the process ends with the reason.
+//! It has eight devices, whose memory is shared host memory, so that a software RDMA device can write there. Copies and
+//! kernels run when a thread waits for them and not before, in a seeded order among the streams (`device/streams.rs`). It
+//! runs the fabric's kernel source on the CPU (`device/kernel.rs`). If a call violates a real driver precondition, or two
+//! streams access memory without synchronization, the process terminates and prints the reason.
 //!
 //! Pinning takes the time and the GPU memory that users report, and blocks all other calls (`device/pinning.rs`).
 //!
 //! With `LD_PRELOAD`, the library also replaces the CUDA runtime, so that the CUDA builds of PyTorch and vLLM run on it
 //! (`api/runtime.rs`). Their memory is counted and their copies move bytes, but their kernels do nothing.
 //!
-//! This crate is for tests only. It shows nothing about the speed of copies and kernels.
+//! This crate is for tests only. It shows nothing about copy or kernel speed.
 #![allow(unsafe_code)] // Implements the C interface of a driver.
 
 mod api;
@@ -26,7 +26,7 @@ use libloading::Library;
 /// The name by which [`FakeCuda::use_native_kernel`] controls the library.
 const NATIVE_KERNEL: &str = "NativeKernel";
 
-/// A fault of the driver or of all its devices. Tests in other languages pass its name to `hearth_fake_cuda_control`.
+/// A fault in the driver or in all its devices. Tests in other languages pass its name to `hearth_fake_cuda_control`.
 #[derive(Clone, Copy, Debug)]
 pub enum DriverFault {
     /// The driver has the version of CUDA 10.
@@ -51,7 +51,7 @@ pub enum DriverFault {
     UnorderedPeerWrites,
 }
 
-/// The work of the busiest thread of a kernel, and the number of its threads.
+/// The work done by a kernel's busiest thread, and the kernel's thread count.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KernelWork {
     /// Threads of the launch.
@@ -60,8 +60,8 @@ pub struct KernelWork {
     pub global_loads: u64,
 }
 
-/// The time for which the driver has blocked the calls of all threads, to pin memory or to copy memory that is not pinned.
-/// It is computed from the bytes, so it does not depend on the load of the machine.
+/// How long the driver has blocked all threads' calls to pin memory or to copy pageable memory. The time is computed from
+/// byte counts, so it does not depend on machine load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BlockedTime {
     /// The time of all calls together.
@@ -70,12 +70,12 @@ pub struct BlockedTime {
     pub longest: Duration,
 }
 
-/// The fake driver of this process.
+/// This process's fake driver.
 pub struct FakeCuda(Library);
 
 impl FakeCuda {
-    /// Loads the fake driver, so that code that loads the CUDA driver afterwards gets this library. Faults and pauses of
-    /// earlier tests in this process are ended.
+    /// Loads the fake driver, so that code that loads the CUDA driver afterwards gets this library. Clears faults and pauses
+    /// left by earlier tests in this process.
     ///
     /// # Panics
     /// If the running test does not depend on this crate.
@@ -91,7 +91,7 @@ impl FakeCuda {
     /// Installs the fake driver as [`FakeCuda::install`] does, from the library file at `path`.
     ///
     /// # Errors
-    /// The error of the dynamic linker.
+    /// The dynamic linker's error.
     pub fn install_from(path: &Path) -> Result<Self, libloading::Error> {
         // SAFETY: `Library::new` runs the initialisation code of the library, which has none.
         let fake_cuda = Self(unsafe { Library::new(path) }?);
@@ -99,7 +99,7 @@ impl FakeCuda {
         Ok(fake_cuda)
     }
 
-    /// Sets the seed of the random order in which the operations of different streams are executed.
+    /// Seeds the random order in which operations from different streams execute.
     pub fn set_seed(&self, seed: u64) {
         self.control("Seed", seed);
     }
@@ -114,8 +114,8 @@ impl FakeCuda {
         self.control(NATIVE_KERNEL, 0);
     }
 
-    /// Returns the number of references to the contexts of all devices that have not been released yet. The last release
-    /// of a context ends the process if the context still has objects or memory.
+    /// Returns the number of unreleased context references across all devices. Releasing a context's last reference
+    /// terminates the process if the context still has objects or memory.
     pub fn context_references(&self) -> u64 {
         self.control("ContextReferences", 0)
     }
@@ -135,8 +135,8 @@ impl FakeCuda {
         Duration::from_nanos(self.control("CpuNanoseconds", 0))
     }
 
-    /// Returns how long the driver has blocked the calls of other threads, and resets that time to zero. Installing the
-    /// driver also resets it.
+    /// Returns how long the driver has blocked other threads' calls, and resets that time to zero. Installing the driver also
+    /// resets it.
     pub fn take_blocked_time(&self) -> BlockedTime {
         BlockedTime {
             total: Duration::from_nanos(self.control("TakeBlockedNanoseconds", 0)),
@@ -144,8 +144,8 @@ impl FakeCuda {
         }
     }
 
-    /// Shrinks the memory of the devices so that the first one has only `free_bytes` left, as if an engine's cache had
-    /// taken the rest. This lasts until the driver is installed again.
+    /// Shrinks device memory so that the first device has only `free_bytes` left, as if an engine's cache had taken the rest.
+    /// This lasts until the driver is installed again.
     pub fn leave_free_bytes(&self, free_bytes: u64) {
         self.control("LeaveFreeBytes", free_bytes);
     }
@@ -175,7 +175,7 @@ impl FakeCuda {
         self.control("Pause", 0);
     }
 
-    /// Ends the pause, so that the threads that wait for events continue.
+    /// Resumes the devices, so that threads waiting for events continue.
     pub fn resume(&self) {
         self.control("Resume", 0);
     }
@@ -185,8 +185,8 @@ impl FakeCuda {
         self.control("DestroyContexts", 0);
     }
 
-    /// Queues a write of `bytes` to the device address `address` in the default stream of the first device, as a step of
-    /// an engine does. The write runs only when a thread waits for the device.
+    /// Queues a write of `bytes` to the device address `address` in the first device's default stream, as an engine step
+    /// does. The write runs only when a thread waits for the device.
     pub fn queue_engine_write(&self, address: u64, bytes: &[u8]) {
         self.write("hearth_fake_cuda_write", address, bytes);
     }

@@ -1,4 +1,4 @@
-//! The devices of a host, and how they differ from ideal ones.
+//! A host's devices, and how they deviate from ideal ones.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -20,7 +20,7 @@ pub struct HostDescription {
     pub pinned_bytes_per_second: f64,
 }
 
-/// The place of a device in the PCI tree.
+/// A device's position in the PCI tree.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PciDevice {
     /// The path below `/sys/devices`: the root complex, the bridges, and the device.
@@ -40,7 +40,7 @@ pub struct Nic {
     pub link: Link,
     /// The rate of the link. Sending takes at least the time that follows from it.
     pub rate_gbit_per_s: u64,
-    /// The rate of writes to the memory of a GPU, if the PCI path is slower than the link.
+    /// The write rate to GPU memory, if the PCI path is slower than the link.
     pub gpu_rate_kb_per_s: Option<u64>,
     /// The length of the longest region that the device registers.
     pub region_bytes_max: Option<u64>,
@@ -74,9 +74,9 @@ pub enum Refusal {
     Open,
     /// The connection manager, as without the module `rdma_ucm`. This affects all NICs of the host.
     ConnectionManager,
-    /// The registration of memory of any GPU.
+    /// Registering any GPU's memory.
     GpuMemory,
-    /// The registration of memory of a GPU below another root complex.
+    /// Registering memory on a GPU below another root complex.
     DistantGpuMemory,
     /// Writes to the memory of a GPU, although the memory is registered.
     GpuWrites,
@@ -138,14 +138,14 @@ impl PciDevice {
 }
 
 impl Nic {
-    /// The partition of all InfiniBand ports. Like that of a cloud's tenant, it is not the default one, in which the
-    /// ports are limited members.
+    /// The partition key for all InfiniBand ports. As for a cloud tenant, it is not the default partition, in which the ports
+    /// are limited members.
     pub const PARTITION_KEY: u16 = 0x8011;
 
-    /// The options of enhanced connection establishment (ECE) that a NIC supports.
+    /// The enhanced connection establishment (ECE) options that a NIC supports.
     pub const ECE_OPTIONS: u32 = 0x3000_0002;
 
-    /// Returns the IP address of a RoCE NIC, or the GID of an InfiniBand NIC as an IPv6 address. An EFA has neither.
+    /// Returns a RoCE NIC's IP address, or an InfiniBand NIC's GID as an IPv6 address. An EFA has neither.
     pub fn address(&self) -> Option<IpAddr> {
         match self.link {
             Link::Roce { address, .. } => Some(address.into()),
@@ -154,7 +154,7 @@ impl Nic {
         }
     }
 
-    /// Returns the name of the network interface of a RoCE device.
+    /// Returns a RoCE device's network interface name.
     pub fn interface_name(&self) -> String {
         format!("eth_{}", self.name)
     }

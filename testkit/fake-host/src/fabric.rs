@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::description::{HostDescription, Nic};
 use crate::sysfs;
 
-/// The environment variable with the folder of a process's host.
+/// The environment variable that names the directory for a process's host.
 const HOST_VARIABLE: &str = "HEARTH_FAKE_HOST";
 const EVENTS_FILE: &str = "events.jsonl";
 const DESCRIPTION_FILE: &str = "host.json";
@@ -39,7 +39,7 @@ pub struct FakeHost {
     pub description: HostDescription,
 }
 
-/// An operation of a NIC for a process.
+/// An operation that a NIC performed for a process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NicEvent {
     /// The name of the host.
@@ -52,7 +52,7 @@ pub struct NicEvent {
     pub activity: NicActivity,
 }
 
-/// The kinds of [`NicEvent`]. `is_gpu` states that the memory is that of a GPU.
+/// The kinds of [`NicEvent`]. `is_gpu` indicates GPU memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum NicActivity {
@@ -83,13 +83,13 @@ pub enum WriteFault {
     CorruptsGpuMemory,
     /// Each write has a flipped bit.
     CorruptsAllMemory,
-    /// Each write to the memory of a GPU fails, which ends its connection.
+    /// Each write to GPU memory fails, which closes its connection.
     RefusesGpuMemory,
 }
 
 impl FakeFabric {
-    /// Adds a host to the fabric, and writes its description and its files of sysfs. Panics unless the running test
-    /// depends on `hearth-fake-verbs`.
+    /// Adds a host to the fabric, and writes its description and its sysfs files. Panics unless the running test depends on
+    /// `hearth-fake-verbs`.
     pub fn add_host(&self, name: &str, description: HostDescription) -> FakeHost {
         let host = FakeHost { folder: self.folder.path().join("hosts").join(name), description };
         sysfs::write_host(&host.sysfs(), &host.description);
@@ -108,7 +108,7 @@ impl FakeFabric {
         host
     }
 
-    /// Returns the events of all NICs so far, the oldest first.
+    /// Returns all NIC events so far, oldest first.
     pub fn events(&self) -> Vec<NicEvent> {
         let text = fs::read_to_string(self.folder.path().join(EVENTS_FILE)).unwrap_or_default();
         // A process may be writing the last line.
@@ -130,7 +130,7 @@ impl FakeHost {
         Self::read(std::env::var_os(HOST_VARIABLE)?.into())
     }
 
-    /// Returns the environment variables that make a process run on this host. They name the host's folder, and preload
+    /// Returns the environment variables that make a process run on this host. They name the host's directory, and preload
     /// the fake verbs library.
     pub fn environment(&self) -> Vec<(String, String)> {
         let folder = self.folder.display();
@@ -146,12 +146,12 @@ impl FakeHost {
         ]
     }
 
-    /// Returns the name of the host.
+    /// Returns the host name.
     pub fn name(&self) -> String {
         self.folder.file_name().expect("a host has a name").to_string_lossy().into_owned()
     }
 
-    /// Connects or disconnects the cable of a NIC, also while processes use it.
+    /// Connects or disconnects a NIC's cable, even while processes use it.
     pub fn set_link(&self, nic_name: &str, is_up: bool) {
         let nic = self.description.nics.iter().find(|nic| nic.name == nic_name);
         let nic = nic.expect("the host has the NIC");
@@ -162,7 +162,7 @@ impl FakeHost {
         }
     }
 
-    /// Whether the cable of a NIC is connected, and the NIC is present.
+    /// Whether a NIC is present and its cable is connected.
     pub fn is_link_up(&self, nic: &Nic) -> bool {
         self.is_present(nic) && sysfs::is_link_up(&self.sysfs(), nic)
     }
@@ -189,7 +189,7 @@ impl FakeHost {
         fs::metadata(self.removals_file(&nic.name)).map_or(0, |file| file.len())
     }
 
-    /// Returns the device file of the connection manager, which a process has open for each of its event channels.
+    /// Returns the connection manager's device file, which a process opens once per event channel.
     pub fn connection_manager_file(&self) -> PathBuf {
         self.folder.join("rdma_cm")
     }
@@ -199,7 +199,7 @@ impl FakeHost {
         self.folder.join(format!("removals-{nic_name}"))
     }
 
-    /// Blocks or resumes all calls that need the firmware of a NIC, such as the creation of a queue pair.
+    /// Blocks or resumes all calls that need NIC firmware, such as queue pair creation.
     pub fn set_firmware_stalled(&self, is_stalled: bool) {
         let file = self.folder.join(STALL_FILE);
         let changed = if is_stalled { fs::write(file, "") } else { fs::remove_file(file) };
@@ -219,7 +219,7 @@ impl FakeHost {
         }
     }
 
-    /// Applies `fault` to all RDMA writes that arrive at this host from now on, also in running processes. `None` ends
+    /// Applies `fault` to all RDMA writes that arrive at this host from now on, including in running processes. `None` clears
     /// the fault.
     pub fn set_write_fault(&self, fault: Option<WriteFault>) {
         let text = serde_json::to_vec(&fault).expect("a fault is valid JSON");
@@ -233,18 +233,17 @@ impl FakeHost {
         serde_json::from_slice(&text).unwrap_or(None)
     }
 
-    /// Returns the folder that stands for `/`, for the files in `/sys` and `/dev` that the host has.
+    /// Returns the directory that stands in for `/`, which contains the host's `/sys` and `/dev` files.
     pub fn root(&self) -> &Path {
         &self.folder
     }
 
-    /// Returns the folder that stands for `/sys`.
+    /// Returns the directory that stands in for `/sys`.
     pub fn sysfs(&self) -> PathBuf {
         self.folder.join("sys")
     }
 
-    /// Returns the folder of the fabric that this host belongs to. Its path also distinguishes the fabric from those of
-    /// other tests.
+    /// Returns the directory for this host's fabric. Its path also distinguishes the fabric from other tests' fabrics.
     pub fn fabric_folder(&self) -> &Path {
         self.folder.ancestors().nth(2).expect("a host is in a fabric")
     }
@@ -255,8 +254,8 @@ impl FakeHost {
         folders.flatten().filter_map(|folder| Self::read(folder.path())).collect()
     }
 
-    /// Appends an operation of a NIC to the events that [`FakeFabric::events`] returns. Received bytes are also added
-    /// to the NIC's counter in sysfs.
+    /// Appends a NIC operation to the events that [`FakeFabric::events`] returns. Received bytes are also added to the NIC's
+    /// counter in sysfs.
     pub fn record(&self, nic: &Nic, activity: NicActivity) {
         let event =
             NicEvent { host: self.name(), process_id: std::process::id(), nic: nic.name.clone(), activity };
@@ -272,7 +271,7 @@ impl FakeHost {
         }
     }
 
-    /// Reads the host in a folder; `None` if its description is not written yet.
+    /// Reads the host in a directory; `None` if its description is not written yet.
     fn read(folder: PathBuf) -> Option<Self> {
         let text = fs::read(folder.join(DESCRIPTION_FILE)).ok()?;
         let description = serde_json::from_slice(&text).expect("the file is a description");

@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use crate::description::{HostDescription, Link, Nic, PciDevice, Refusal};
 
-/// A kind of host. The NIC `mlx5_N` is meant for the GPU at position N. All hosts also have a slow NIC for
-/// management, `mlx5_8`, which is the first on the bus and the last in the description.
+/// A kind of host. The NIC `mlx5_N` is meant for the GPU at position N. All hosts also have a slow management NIC, `mlx5_8`,
+/// which is the first on the bus and the last in the description.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HostKind {
     /// Eight H100, each with an InfiniBand NIC on its own root complex. The NICs have no IP addresses.
@@ -161,7 +161,7 @@ fn management_nic(number: u8) -> Nic {
     }
 }
 
-/// A slot of the switch at a port of a root complex.
+/// A slot on the switch at a root complex port.
 struct SwitchSlot {
     root: u8,
     port: u8,

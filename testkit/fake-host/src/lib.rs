@@ -1,8 +1,8 @@
 //! Descriptions of hosts with GPUs and RDMA devices, for the fake CUDA driver and the fake verbs library.
 //!
-//! A test adds hosts to a [`FakeFabric`], and starts each process with the [environment](FakeHost::environment) of its
-//! host. That process then sees the host's devices in sysfs, in the list of network interfaces, and in both libraries.
-//! The fabric records what each NIC does as a [`NicEvent`]. All this needs no privileges.
+//! A test adds hosts to a [`FakeFabric`], and starts each process with the [environment](FakeHost::environment) of its host.
+//! That process then sees the host's devices in sysfs, in the network interface list, and in both libraries. The fabric
+//! records what each NIC does as a [`NicEvent`]. No privileges are required.
 //!
 //! ```no_run
 //! use hearth_fake_host::{FakeFabric, HostKind};
@@ -14,7 +14,7 @@
 //! # Ok::<(), std::io::Error>(())
 //! ```
 //!
-//! This crate is for tests only. Its functions panic if the temporary folder cannot be used.
+//! This crate is for tests only. Its functions panic if the temporary directory cannot be used.
 
 mod description;
 mod fabric;

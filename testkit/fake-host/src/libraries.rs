@@ -12,7 +12,7 @@ pub fn library_path(file_name: &str) -> PathBuf {
     if beside_test.exists() {
         return beside_test;
     }
-    // With Cargo's newer layout of the build folder, each crate has a folder of its own.
+    // With Cargo's newer build directory layout, each crate has its own directory.
     let search_path = env::var_os("LD_LIBRARY_PATH").unwrap_or_default();
     let found =
         env::split_paths(&search_path).map(|folder| folder.join(file_name)).find(|path| path.exists());

@@ -1,6 +1,6 @@
-//! The files that the kernel has in sysfs for the devices of a host.
+//! The sysfs files that the kernel exposes for a host's devices.
 //!
-//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` and `Documentation/ABI/testing/sysfs-bus-pci` of the kernel.
+//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` and `Documentation/ABI/testing/sysfs-bus-pci` in the kernel.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use crate::description::{HostDescription, Link, Nic, PciDevice, Refusal};
 
-/// What sysfs shows of the model of a PCI device.
+/// What sysfs shows about a PCI device's model.
 struct PciModel {
     vendor: &'static str,
     class: &'static str,
@@ -22,8 +22,8 @@ const ASPEED_GRAPHICS: PciModel = PciModel { vendor: "0x1a03", class: "0x030000"
 const AMAZON_EFA: PciModel = PciModel { vendor: "0x1d0f", class: "0x020000", driver: "efa" };
 const MELLANOX_NIC: PciModel = PciModel { vendor: "0x15b3", class: "0x020700", driver: "mlx5_core" };
 
-/// Writes the files of a host below `sysfs`, which stands for `/sys`. Also writes the device files of its NICs to the
-/// folder `dev` next to `sysfs`, except for the NICs that the host may not open.
+/// Writes a host's files below `sysfs`, which stands for `/sys`. Also writes its NICs' device files to the `dev` directory
+/// next to `sysfs`, except for the NICs that the host may not open.
 pub(crate) fn write_host(sysfs: &Path, host: &HostDescription) {
     for gpu in &host.gpus {
         write_pci_device(sysfs, gpu, &NVIDIA_GPU);
@@ -111,7 +111,7 @@ fn write_nic(sysfs: &Path, nic: &Nic) {
     }
 }
 
-/// Writes the files of a PCI device and the links to it, and returns its folder.
+/// Writes a PCI device's files and the links to it, and returns its directory.
 fn write_pci_device(sysfs: &Path, device: &PciDevice, model: &PciModel) -> PathBuf {
     let folder = sysfs.join("devices").join(&device.path);
     write(&folder.join("vendor"), model.vendor);
@@ -129,13 +129,13 @@ fn port_folder(sysfs: &Path, nic: &Nic) -> PathBuf {
     sysfs.join("class/infiniband").join(&nic.name).join("ports/1")
 }
 
-/// Writes a file with one line, and creates its folder if necessary.
+/// Writes a file with one line, and creates its directory if necessary.
 fn write(path: &Path, line: &str) {
     create_parent(path);
     fs::write(path, format!("{line}\n")).expect("the temporary folder is writable");
 }
 
-/// Creates a symbolic link at `path`, and its folder if necessary.
+/// Creates a symbolic link at `path`, and its directory if necessary.
 pub(crate) fn link(path: &Path, target: &Path) {
     create_parent(path);
     symlink(target, path).expect("each device has its own name and place");

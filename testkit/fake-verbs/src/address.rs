@@ -1,4 +1,4 @@
-//! Addresses of the connection manager: IPv4 for RoCE, and `AF_IB` for InfiniBand, whose GIDs are kept as IPv6 addresses.
+//! Connection manager addresses: IPv4 for RoCE, and `AF_IB` for InfiniBand, whose GIDs are kept as IPv6 addresses.
 
 use std::ffi::c_int;
 use std::mem::zeroed;

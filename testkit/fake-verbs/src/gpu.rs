@@ -1,4 +1,4 @@
-//! The memory of the fake CUDA driver, if the process has loaded that driver.
+//! The fake CUDA driver's memory, if the process has loaded that driver.
 
 use std::ffi::{CStr, c_int, c_void};
 use std::mem::transmute;

@@ -1,4 +1,4 @@
-//! The `rdma_cm_id` structures, in which the caller of the library reads the device and the addresses of its ids.
+//! The `rdma_cm_id` structures, from which the library's caller reads each id's device and addresses.
 
 use std::ptr::{self, null_mut};
 

@@ -1,15 +1,15 @@
 //! Fake libibverbs and librdmacm for tests on hosts without RDMA devices. The library has the functions that the fabric
-//! calls, for the NICs of the host that `hearth-fake-host` describes.
+//! calls, for the NICs on the host that `hearth-fake-host` describes.
 //!
-//! A connection is a Unix socket, with a sending and a receiving thread at each end (`wire.rs`). As on a real device, a
-//! work request completes later, and only if its keys, ranges, access rights and protection domain are right and both
-//! cables are connected. If a call violates a condition of the real libraries, the process ends with the reason.
+//! A connection is a Unix socket, with a sending and a receiving thread at each end (`wire.rs`). As on a real device, a work
+//! request completes later, and only if its keys, ranges, access rights and protection domain are right and both cables are
+//! connected. If a call violates a precondition of the real libraries, the process terminates and prints the reason.
 //!
 //! The library is preloaded, so that it can also replace the host's devices in sysfs and its network interfaces
 //! (`system.rs`).
 //!
-//! This crate is for tests only. It shows which NIC a program uses, and nothing about speed. Unlike a real NIC, a fake
-//! one stops while its process is stopped, and keeps its `ibv_context` when it returns after a removal.
+//! This crate is for tests only. It shows which NIC a process uses, and nothing about speed. Unlike a real NIC, a fake one
+//! stops while its process is stopped, and keeps its `ibv_context` when it returns after a removal.
 #![allow(unsafe_code)] // Implements the C interface of two libraries.
 #![allow(unreachable_pub, reason = "the functions are found by name in the library")]
 #![allow(

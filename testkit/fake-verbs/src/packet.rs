@@ -1,6 +1,6 @@
-//! The work requests of a NIC, and the packets between two NICs.
+//! NIC work requests, and the packets between two NICs.
 //!
-//! The peer answers the requests of a queue pair in their order, each with one [`Packet::Acknowledge`].
+//! The peer responds to a queue pair's requests in order, each with one [`Packet::Acknowledge`].
 
 use std::net::SocketAddr;
 
@@ -46,7 +46,7 @@ pub(crate) struct ConnectionRequest {
 /// Work for the sending thread.
 pub(crate) enum Outgoing {
     Packet(Packet),
-    /// The memory of a request is read only when its turn has come.
+    /// A request's memory is read only when the request reaches the head of the queue.
     Request(SendRequest),
 }
 

@@ -1,9 +1,10 @@
-//! The creation, the states and the end of queue pairs.
+//! Queue pair creation, state transitions and destruction.
 //!
-//! A queue pair of `rdma_create_qp` belongs to its id from the start. One of `ibv_create_qp` joins the id whose connection
-//! request names it, and the application changes its states.
+//! A queue pair from `rdma_create_qp` belongs to its id from the start. One from `ibv_create_qp` joins the id whose
+//! connection request names it, and the application changes its states.
 //!
-//! *Source*: ibv_modify_qp(3), rdma_init_qp_attr(3), and `cm_init_qp_init_attr` in drivers/infiniband/core/cm.c of the kernel.
+//! *Source*: ibv_modify_qp(3), rdma_init_qp_attr(3), and `cm_init_qp_init_attr` in drivers/infiniband/core/cm.c in the
+//! kernel.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;

@@ -1,5 +1,5 @@
-//! The objects of the library in this process, behind one lock. A NIC accesses memory only while it holds the lock, so
-//! that no access follows the end of a region or a queue pair.
+//! The library's objects in this process, behind one lock. A NIC accesses memory only while it holds the lock, so that no
+//! access happens after a region or a queue pair is destroyed.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -35,7 +35,7 @@ pub(crate) struct Library {
     pub(crate) ids: HashMap<Handle, Id>,
     /// The queue pairs of `ibv_create_qp` that no connection request has named yet.
     pub(crate) unconnected_pairs: HashMap<Handle, QueuePair>,
-    /// The position of the NIC of each protection domain.
+    /// The NIC index for each protection domain.
     pub(crate) domains: HashMap<Handle, usize>,
     pub(crate) regions: HashMap<Handle, Region>,
     /// The channels report the handles of completion queues.
@@ -68,7 +68,7 @@ pub(crate) struct Id {
     pub(crate) nic: Option<usize>,
     /// How often that NIC had been removed when the id was bound.
     pub(crate) removal_count: u64,
-    /// The options of ECE that the id offers, and those of its peer.
+    /// The ECE options that the id offers, and those that its peer offers.
     pub(crate) local_ece: Option<u32>,
     pub(crate) remote_ece: Option<u32>,
     pub(crate) local: Option<SocketAddr>,
@@ -139,7 +139,7 @@ pub(crate) struct QueuePair {
     /// The options of ECE, once the application has set them.
     pub(crate) ece: Option<u32>,
     pub(crate) state: sys::ibv_qp_state::Type,
-    /// The flags of the accesses to memory that the queue pair permits its peer, in addition to those of each region.
+    /// The memory access flags that the queue pair grants its peer, in addition to each region's flags.
     pub(crate) peer_access: u32,
 }
 
@@ -191,7 +191,7 @@ impl Library {
         self.ids.get_mut(&id)?.pair.as_mut().filter(|pair| !pair.has_failed)
     }
 
-    /// Queues an event of the connection manager in the channel of an id.
+    /// Queues a connection manager event on an id's channel.
     pub(crate) fn report(&mut self, id: Handle, kind: u32, status: i32, private_data: Vec<u8>) {
         let channel = self.id(id).channel;
         let channel = self.event_channels.get_mut(&channel).expect("the channel of an id exists");

@@ -1,4 +1,4 @@
-//! Replacements for the functions of the C library through which a process finds its devices.
+//! Replacements for the C library functions through which a process discovers its devices.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::mem::transmute;
@@ -10,11 +10,11 @@ use hearth_fake_host::Link;
 
 use crate::{HOST, address, allocate};
 
-/// The folders that the fake host replaces.
+/// The directories that the fake host replaces.
 const REPLACED_FOLDERS: [&str; 4] =
     ["/sys/class/infiniband", "/sys/class/infiniband_verbs", "/sys/bus/pci/devices", "/dev/infiniband"];
 
-/// Replaces the C library's `open64`, so that paths in the `REPLACED_FOLDERS` open the files of the fake host.
+/// Replaces the C library's `open64`, so that paths in the `REPLACED_FOLDERS` open the fake host's files.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::mode_t) -> c_int {
     type Open = unsafe extern "C" fn(*const c_char, c_int, ...) -> c_int;
@@ -22,7 +22,7 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: libc::m
     unsafe { with_path(path, |path| open(path, flags, mode)) }
 }
 
-/// Replaces the C library's `opendir`, so that paths in the `REPLACED_FOLDERS` list the folders of the fake host.
+/// Replaces the C library's `opendir`, so that paths in the `REPLACED_FOLDERS` list the fake host's directories.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
     type Open = unsafe extern "C" fn(*const c_char) -> *mut libc::DIR;
@@ -30,7 +30,7 @@ pub unsafe extern "C" fn opendir(path: *const c_char) -> *mut libc::DIR {
     unsafe { with_path(path, |path| open(path)) }
 }
 
-/// Replaces the C library's `realpath`, so that paths in the `REPLACED_FOLDERS` resolve to the files of the fake host.
+/// Replaces the C library's `realpath`, so that paths in the `REPLACED_FOLDERS` resolve to the fake host's files.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) -> *mut c_char {
     type Resolve = unsafe extern "C" fn(*const c_char, *mut c_char) -> *mut c_char;
@@ -48,8 +48,8 @@ pub unsafe extern "C" fn realpath(path: *const c_char, resolved: *mut c_char) ->
     unsafe { libc::strdup(found) }
 }
 
-/// Replaces the C library's `getifaddrs`. The list has one interface for each RoCE NIC of the fake host, and no interface
-/// of the real one.
+/// Replaces the C library's `getifaddrs`. The list has one interface for each RoCE NIC on the fake host, and none from the
+/// real host.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
     // The linked list is built from its end.
@@ -68,7 +68,7 @@ pub unsafe extern "C" fn getifaddrs(list: *mut *mut libc::ifaddrs) -> c_int {
     0
 }
 
-/// Frees nothing, because the list of [`getifaddrs`] is leaked on purpose.
+/// Frees nothing, because [`getifaddrs`] deliberately leaks its list.
 #[unsafe(no_mangle)]
 pub extern "C" fn freeifaddrs(_: *mut libc::ifaddrs) {}
 
@@ -84,7 +84,7 @@ fn original(name: &CStr) -> *mut c_void {
 }
 
 /// Calls `call` with `path`, and returns its result. A path in one of the [`REPLACED_FOLDERS`] is first redirected to the
-/// same path below the folder of the fake host.
+/// same path below the fake host's directory.
 unsafe fn with_path<T>(path: *const c_char, call: impl FnOnce(*const c_char) -> T) -> T {
     let text = unsafe { CStr::from_ptr(path) }.to_str().unwrap_or_default();
     if !REPLACED_FOLDERS.iter().any(|folder| Path::new(text).starts_with(folder)) {

@@ -1,6 +1,6 @@
-//! The functions of libibverbs that the fabric calls.
+//! The libibverbs functions that the fabric calls.
 //!
-//! *Source*: the manual pages of rdma-core.
+//! *Source*: the rdma-core manual pages.
 
 use std::collections::VecDeque;
 use std::ffi::{c_char, c_int, c_uint, c_void};
@@ -272,7 +272,7 @@ unsafe extern "C" fn post_receive(
     let target = unsafe { span(request.sg_list, request.num_sge) };
     pair.receives.push_back(ReceiveRequest { request_id: request.wr_id, target });
     if pair.has_failed {
-        // A failed queue pair accepts a request, and flushes it at once.
+        // A failed queue pair accepts a request, and flushes it immediately.
         library.fail_pair(id, status::IBV_WC_WR_FLUSH_ERR);
     }
     0
@@ -301,7 +301,7 @@ unsafe extern "C" fn post_send(
 
     pair.sends.push_back(request);
     if pair.has_failed {
-        // A failed queue pair accepts a request, and flushes it at once.
+        // A failed queue pair accepts a request, and flushes it immediately.
         library.fail_pair(id, status::IBV_WC_WR_FLUSH_ERR);
     } else if let Some(outgoing) = &end.outgoing {
         // If the connection has ended, the request stays until the queue pair is flushed.

@@ -20,8 +20,8 @@ use crate::packet::{
 use crate::state::{Completion, Handle, Id, Library, Listener, Phase, ReceivedMessage, Requester, Written};
 use crate::{HOST, gpu, nic_at, nic_with_address};
 
-/// How long a NIC repeats a packet before it reports that the peer does not answer. The fabric asks for seven
-/// attempts of about a quarter of a second each.
+/// How long a NIC retransmits a packet before it reports that the peer does not respond. The fabric asks for seven attempts
+/// of about a quarter of a second each.
 const RETRY_TIME: Duration = Duration::from_millis(1_900);
 /// Pause before a message is offered again to a queue pair that had no memory for it. Like a real NIC with the fabric's
 /// settings, the fake repeats this without a limit.
@@ -84,9 +84,9 @@ pub(crate) fn listen(id: Handle, address: SocketAddr) -> io::Result<Listener> {
     Ok(Listener { socket, thread: Some(thread) })
 }
 
-/// Sends the connection request of `id` to the listener on the peer's host, and starts the threads of this end. Returns
-/// the queue of the sending thread, or `None` if no process listens at the address. The peer's answer arrives later, as
-/// an event in the id's channel.
+/// Sends the connection request of `id` to the listener on the peer's host, and starts this end's threads. Returns the
+/// sending thread's queue, or `None` if no process listens at the address. The peer's response arrives later, as an event in
+/// the id's channel.
 pub(crate) fn connect(id: Handle, cable: Cable, request: ConnectionRequest) -> Option<Sender<Outgoing>> {
     if cable.peer_nic.refusals.contains(&Refusal::Listeners) {
         return None;
@@ -127,8 +127,8 @@ fn report_request(listener: Handle, stream: UnixStream, request: ConnectionReque
     library.report(handle, event::RDMA_CM_EVENT_CONNECT_REQUEST, 0, request.private_data);
 }
 
-/// Returns the name of the Unix socket on which `host` listens at `address`. The name depends on the fabric's folder,
-/// because all tests on this machine share the abstract namespace of sockets.
+/// Returns the name of the Unix socket on which `host` listens at `address`. The name depends on the fabric's directory,
+/// because all tests on this machine share the abstract socket namespace.
 fn socket_name(host: &FakeHost, address: SocketAddr) -> net::SocketAddr {
     let mut hasher = DefaultHasher::new();
     (host.fabric_folder(), host.name(), address).hash(&mut hasher);
@@ -136,7 +136,7 @@ fn socket_name(host: &FakeHost, address: SocketAddr) -> net::SocketAddr {
     net::SocketAddr::from_abstract_name(name).expect("the name is short")
 }
 
-/// Starts the sending and the receiving thread of an id, and returns the queue of the sending one.
+/// Starts an id's sending and receiving threads, and returns the sending thread's queue.
 fn start_threads(id: Handle, stream: UnixStream, cable: Cable) -> Sender<Outgoing> {
     let (outgoing, queue) = mpsc::channel();
     let end = Arc::new(ConnectionEnd { id, stream, cable });
@@ -254,13 +254,13 @@ impl ConnectionEnd {
         library.report(self.id, kind, 0, private_data);
     }
 
-    /// Sends the acknowledgement for a work request of the peer. `result` has the bytes of a read, or the status with
-    /// which the peer's request fails. An error also moves the queue pair of this end to the error state.
+    /// Sends the acknowledgement for a peer's work request. `result` has the bytes of a read, or the status with which the
+    /// peer's request fails. An error also moves this end's queue pair to the error state.
     fn acknowledge(&self, result: Result<Vec<u8>, status::Type>) {
         let mut library = Library::lock();
         let packet = match result {
             Ok(bytes) => Packet::Acknowledge { status: status::IBV_WC_SUCCESS, bytes },
-            // A queue pair that has failed does not answer, so the peer's attempts run out.
+            // A failed queue pair does not respond, so the peer exhausts its retries.
             Err(_) if library.working_pair(self.id).is_none() => {
                 Packet::Acknowledge { status: status::IBV_WC_RETRY_EXC_ERR, bytes: Vec::new() }
             }

@@ -75,7 +75,7 @@ pub async fn put_all(
     Ok(nodes)
 }
 
-/// The result of a verified get of a chain.
+/// The result of reading and verifying a chain.
 #[derive(Debug, Default)]
 pub struct ChainGetResult {
     /// The index of each block that was received with the correct bytes, and the tier that had it.
@@ -88,8 +88,8 @@ pub struct ChainGetResult {
     pub overrun: Duration,
 }
 
-/// Looks up a chain and gets every block, both within `timeout`. Checks that each hit has the `len` bytes that `blocks`
-/// gives it. A missing block is no error, but part of the result.
+/// Looks up a chain and gets every block, both within `timeout`. Checks that each hit has the `len` bytes that `blocks` gives
+/// it. A missing block is reported in the result, not as an error.
 ///
 /// # Errors
 /// A byte is wrong, or a block completes twice or never (INV-BYTES).

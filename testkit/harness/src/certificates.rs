@@ -1,4 +1,4 @@
-//! A certificate authority for tests, and folders with certificates that it issued.
+//! A certificate authority for tests, and directories with certificates that it issued.
 
 use anyhow::Context;
 use hearth_client::TENANT_URI_PREFIX;
@@ -8,7 +8,7 @@ use time::{Duration, OffsetDateTime};
 
 /// The object identifier of the extension `subjectAltName` (RFC 5280, section 4.2.1.6).
 const SUBJECT_ALT_NAME_OID: &[u64] = &[2, 5, 29, 17];
-/// The DER tags of a sequence, and of an alternative name that is a URI.
+/// The DER tags for a sequence and for a URI alternative name.
 const SEQUENCE_TAG: u8 = 0x30;
 const URI_TAG: u8 = 0x86;
 
@@ -37,33 +37,33 @@ impl CertificateAuthority {
     /// Issues a certificate for the DNS name `name` without a role, which every process refuses.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue_without_role(&self, name: &str) -> anyhow::Result<TempDir> {
         self.sign(CertificateParams::new([name.to_owned()])?)
     }
 
-    /// Issues a client certificate for a namespace, and returns a folder for `--tls-dir`.
+    /// Issues a client certificate for a namespace, and returns a directory for `--tls-dir`.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue_to_tenant(&self, namespace: &str) -> anyhow::Result<TempDir> {
         self.issue_role("engine", &format!("{TENANT_URI_PREFIX}{namespace}"))
     }
 
     /// Issues a certificate for the DNS name `name` with the role in `uri`, such as `hearth://node`. Returns a temporary
-    /// folder for `--tls-dir`.
+    /// directory for `--tls-dir`.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue_role(&self, name: &str, uri: &str) -> anyhow::Result<TempDir> {
         self.sign(params_with_role(name, uri)?)
     }
 
     /// Issues a certificate whose only name is a URI of at most 125 arbitrary bytes, which need not be valid. Returns a
-    /// temporary folder for `--tls-dir`.
+    /// temporary directory for `--tls-dir`.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue_raw_uri(&self, uri: &[u8]) -> anyhow::Result<TempDir> {
         let len = u8::try_from(uri.len())?;
         // A sequence with one name. Its length includes the tag and the length of that name.
@@ -76,7 +76,7 @@ impl CertificateAuthority {
     /// Issues a certificate like [`Self::issue_role`] that is valid only from `begin` to `end`, in seconds from now.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue_for_time(&self, name: &str, uri: &str, begin: i64, end: i64) -> anyhow::Result<TempDir> {
         let mut params = params_with_role(name, uri)?;
         let now = OffsetDateTime::now_utc();
@@ -85,7 +85,7 @@ impl CertificateAuthority {
         self.sign(params)
     }
 
-    /// Signs a certificate for a new key. Returns a temporary folder with the certificate, the key and the authority's
+    /// Signs a certificate for a new key. Returns a temporary directory with the certificate, the key and the authority's
     /// certificate, under the names that `--tls-dir` expects.
     fn sign(&self, params: CertificateParams) -> anyhow::Result<TempDir> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
@@ -99,7 +99,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Returns the parameters of a certificate with a DNS name and the URI of a role.
+/// Returns the parameters for a certificate with a DNS name and a role URI.
 fn params_with_role(name: &str, uri: &str) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new([name.to_owned()])?;
     params.subject_alt_names.push(SanType::URI(uri.try_into()?));

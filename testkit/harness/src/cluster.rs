@@ -42,8 +42,8 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts the nodes one after the other: the first creates the cluster, and the others join it. Waits until all are
-    /// ready and know each other, and up to three are voters.
+    /// Starts the nodes one at a time: the first creates the cluster, and the others join it. Waits until all are ready and
+    /// know each other, and up to three are voters.
     ///
     /// # Errors
     /// A node does not reach this state. The message contains the end of its log.
@@ -52,7 +52,7 @@ impl TestCluster {
         Self::start_each(options, |_| node.clone()).await
     }
 
-    /// Like [`Self::start`], but `node_options` returns the options of each node from its position.
+    /// Like [`Self::start`], but `node_options` returns each node's options, given its index.
     ///
     /// # Errors
     /// As for [`Self::start`].
@@ -107,13 +107,13 @@ impl TestCluster {
         Ok(Self { nodes: Vec::new(), timeout, folder })
     }
 
-    /// Adds a node with a new folder and a random name, without starting it. [`Self::launch_all`] starts it.
+    /// Adds a node with a new directory and a random name, without starting it. [`Self::launch_all`] starts it.
     ///
     /// # Errors
-    /// The folder of the node cannot be created.
+    /// The node's directory cannot be created.
     pub fn add_node(&mut self, options: &NodeOptions) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(self.folder.path())?.keep();
-        // The random name of the folder is also that of the node, so that a new node takes no name of a removed one.
+        // The directory's random name is also the node name, so that a new node never reuses a removed node's name.
         let name = folder.file_name().map(|name| name.to_string_lossy().replace('.', ""));
         let mut node = NodeProcess::new(folder, None, options.clone())?;
         node.name = name;
@@ -139,12 +139,12 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Returns the folder that contains all data.
+    /// Returns the directory that contains all data.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
-    /// Returns the control addresses of all nodes, beginning with node `home`.
+    /// Returns all nodes' control addresses, starting with node `home`.
     pub fn seeds(&self, home: usize) -> Vec<String> {
         let mut seeds: Vec<String> = self.nodes.iter().map(NodeProcess::control_address).collect();
         seeds.rotate_left(home);
@@ -154,12 +154,12 @@ impl TestCluster {
     /// Connects a client to the cluster. Its local node is `home`.
     ///
     /// # Errors
-    /// No node answers.
+    /// No node responds.
     pub async fn client(&self, home: usize) -> anyhow::Result<Client> {
         Ok(Client::connect(client_config(self.seeds(home))).await?)
     }
 
-    /// Waits until node `index` is listed as up, puts a chain on it, and returns a client whose local node that is.
+    /// Waits until node `index` is listed as up, puts a chain on it, and returns a client that uses it as its local node.
     ///
     /// # Errors
     /// A block is not stored, or not on that node. A block goes to another node if that node already stores it, or if
@@ -187,14 +187,14 @@ impl TestCluster {
     /// Returns the status of node `index`.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// The node does not respond.
     pub async fn status(&self, index: usize) -> anyhow::Result<v1::ReadStatusResponse> {
         let client = Client::new(client_config(self.seeds(index)))?;
         Ok(client.admin().status(&self.nodes[index].control_address()).await?)
     }
 
-    /// Asks all running nodes for their view of a Raft group, and returns the position of the leader that the node with the
-    /// latest term names. Returns `None` if that node knows no leader, or if the leader does not answer.
+    /// Asks all running nodes for their view of a Raft group, and returns the index of the leader named by the node with the
+    /// latest term. Returns `None` if that node knows no leader, or if the leader does not respond.
     pub async fn leader(&mut self, group: u32) -> Option<usize> {
         let mut positions_by_id = BTreeMap::new();
         let mut group_statuses = Vec::new();
@@ -237,15 +237,15 @@ impl TestCluster {
     /// Returns the number of blocks in the committed directory of node `index`.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// The node does not respond.
     pub async fn committed_blocks(&self, index: usize) -> anyhow::Result<u64> {
         let status = self.status(index).await?;
         let directory_groups = status.groups.iter().filter(|group| group.group_id != GroupId::CONTROL.0);
         Ok(directory_groups.map(|group| group.blocks).sum())
     }
 
-    /// Waits until the committed directory of every node has `count` blocks. A lookup may find a block earlier, because
-    /// nodes announce their blocks, but claims, drains and removals depend on the directory.
+    /// Waits until every node's committed directory has `count` blocks. A lookup may find a block earlier, because nodes
+    /// announce their blocks, but claims, drains and removals depend on the directory.
     ///
     /// # Errors
     /// The cluster's timeout has passed.
@@ -257,7 +257,7 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Waits until the node that answers `client` lists all nodes of the cluster as up.
+    /// Waits until the node that serves `client` lists all cluster nodes as up.
     ///
     /// # Errors
     /// The cluster's timeout has passed.
@@ -268,8 +268,8 @@ impl TestCluster {
 
     /// Waits until all Raft groups have at least `count` voters.
     ///
-    /// The status also lists the voters of a change that has not ended. A new voter becomes ready only after that change,
-    /// so callers first wait until the nodes are ready.
+    /// The status also lists the voters from an unfinished membership change. A new voter becomes ready only after that
+    /// change, so callers first wait until the nodes are ready.
     ///
     /// # Errors
     /// The cluster's timeout has passed.
@@ -310,20 +310,20 @@ impl TestCluster {
     }
 }
 
-/// Returns the configuration of a client with these seeds, whose deadline and connect timeout are long enough for a busy
-/// machine. A test of how long a client waits for a silent node uses [`ClientConfig::new`] instead.
+/// Returns a client configuration with these seeds, whose deadline and connect timeout are long enough for a busy machine. A
+/// test of how long a client waits for an unresponsive node uses [`ClientConfig::new`] instead.
 pub fn client_config(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClientConfig {
     ClientConfig { deadline: TIMEOUT, connect_timeout: TIMEOUT, ..ClientConfig::new(seeds) }
 }
 
-/// Whether the node that answers `client` lists `node` as up, which includes draining.
+/// Whether the node that serves `client` lists `node` as up, which includes draining.
 async fn is_listed_as_up(client: &Client, node: NodeId) -> bool {
     let Ok(answer) = client.admin().nodes().await else { return false };
     let Some(listed) = answer.nodes.iter().find(|listed| listed.node_id == node.0) else { return false };
     matches!(listed.state(), v1::NodeState::Up | v1::NodeState::Draining)
 }
 
-/// Returns the number of nodes that are up according to the node that answers `client`; zero without an answer.
+/// Returns the number of nodes that are up according to the node that serves `client`; zero if there is no response.
 async fn count_up_nodes(client: &Client) -> usize {
     let Ok(answer) = client.admin().nodes().await else { return 0 };
     answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count()

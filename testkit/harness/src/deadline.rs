@@ -1,4 +1,4 @@
-//! Measurement of exceeded deadlines (INV-DEADLINE) that does not depend on the speed or load of the machine.
+//! Deadline overrun measurement (INV-DEADLINE) that does not depend on machine speed or load.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time by which a call may exceed its deadline. A call that hangs exceeds it by seconds.
 pub const OVERRUN_MAX: Duration = Duration::from_millis(DEADLINE_GRACE_MS + 450);
-/// Maximum number of task switches between the timer of a call and the end of the call.
+/// Maximum task switches between a call's timer firing and the call returning.
 const TASK_SWITCHES: u32 = 10;
 /// The sleep that stands for one task switch: the resolution of Tokio's timers.
 const TASK_SWITCH_SLEEP: Duration = Duration::from_millis(1);

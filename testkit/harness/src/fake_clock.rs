@@ -1,12 +1,12 @@
-//! Clock jumps: the process of a node reads the offset of its clock from a file.
+//! Simulated clock jumps: a node process reads its clock offset from a file.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The folders in which packages install libraries, directly or in a subfolder for the architecture.
+/// The directories in which packages install libraries, directly or in a per-architecture subdirectory.
 const LIBRARY_ROOTS: [&str; 3] = ["/usr/lib", "/usr/lib64", "/usr/local/lib"];
-/// The paths of the library within such a folder. Only its variant for threads locks the buffer into which each call reads
+/// The library's paths within such a directory. Only its multithreaded variant locks the buffer into which each call reads
 /// the offset.
 const LIBRARY_PATHS: [&str; 2] = ["faketime/libfaketimeMT.so.1", "libfaketimeMT.so.1"];
 
@@ -17,7 +17,7 @@ pub struct FakeClock {
 }
 
 impl FakeClock {
-    /// Finds the library in the folders that packages use. Returns `None` if it is not installed.
+    /// Finds the library in the directories that packages use. Returns `None` if it is not installed.
     pub fn find() -> Option<Self> {
         for folder in library_folders() {
             for path in LIBRARY_PATHS {
@@ -35,7 +35,7 @@ impl FakeClock {
         command
             .env("LD_PRELOAD", &self.library)
             .env("FAKETIME_TIMESTAMP_FILE", offset_file)
-            // Read the file for every call, so that a new offset applies at once.
+            // Read the file for every call, so that a new offset applies immediately.
             .env("FAKETIME_NO_CACHE", "1")
             // Timers use the monotonic clock. If it jumped too, heartbeats would stop.
             .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")

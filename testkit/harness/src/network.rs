@@ -13,11 +13,11 @@ use crate::node::NodeNetwork;
 const TABLE: &str = "hearth";
 /// Number of networks that one process can have at the same time.
 const NETWORKS_PER_PROCESS: u32 = 32;
-/// The last byte of the bridge's address, and of the first node's address.
+/// The last byte in the bridge's address, and in the first node's address.
 const BRIDGE_HOST: u8 = 1;
 const FIRST_NODE_HOST: u8 = 10;
 
-/// The bridge and the links of the nodes.
+/// The bridge and the nodes' links.
 #[derive(Debug)]
 pub struct Network {
     bridge: String,
@@ -96,7 +96,7 @@ impl Network {
         run_command("ip", &["-n", &namespace, "link", "set", "lo", "up"])
     }
 
-    /// The namespace and the address of each node.
+    /// Each node's namespace and address.
     pub fn nodes(&self) -> &[NodeNetwork] {
         &self.nodes
     }
@@ -106,7 +106,7 @@ impl Network {
         self.can_drop_packets
     }
 
-    /// Cuts the link of a node, also for clients.
+    /// Cuts a node's link, including to clients.
     ///
     /// # Errors
     /// The command `ip` fails.
@@ -129,7 +129,7 @@ impl Network {
         run_command("tc", &arguments)
     }
 
-    /// Undoes [`Self::cut_off`], [`Self::isolate`] and [`Self::drop_packets`] for all nodes. Limits of rates stay.
+    /// Undoes [`Self::cut_off`], [`Self::isolate`] and [`Self::drop_packets`] for all nodes. Rate limits stay in place.
     ///
     /// # Errors
     /// The command `ip`, `bridge` or `nft` fails.
@@ -177,18 +177,18 @@ impl Network {
         self.nft(at, &["add", "rule", "inet", TABLE, "arriving", "ip", "saddr", &source, "drop"])
     }
 
-    /// Runs a program in the namespace of a node. `arguments` are separated by spaces.
+    /// Runs a command in a node's namespace. `arguments` are separated by spaces.
     ///
     /// # Errors
-    /// The program fails.
+    /// The command fails.
     pub fn run_on(&self, node: usize, program: &str, arguments: &str) -> anyhow::Result<()> {
         self.output_on(node, program, arguments).map(drop)
     }
 
-    /// Like [`Self::run_on`], and returns the standard output.
+    /// Like [`Self::run_on`], but also returns the standard output.
     ///
     /// # Errors
-    /// The program fails.
+    /// The command fails.
     pub fn output_on(&self, node: usize, program: &str, arguments: &str) -> anyhow::Result<String> {
         let mut netns_exec = vec!["netns", "exec", &self.nodes[node].namespace, program];
         netns_exec.extend(arguments.split(' '));
@@ -229,7 +229,7 @@ fn subnet_address(network_id: u32, host: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, second_byte, third_byte, host)
 }
 
-/// Runs a program to its end. If it fails, the error contains what it has printed to stderr.
+/// Runs a command to completion. If it fails, the error contains its stderr output.
 fn run_command(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     command_output(program, arguments).map(drop)
 }

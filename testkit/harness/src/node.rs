@@ -21,7 +21,7 @@ use crate::ports::free_port;
 const READY_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const _: () =
     assert!(READY_CALL_TIMEOUT.as_millis() < TIMEOUT.as_millis(), "a wait has time for several requests");
-/// Number of lines of a node's log that error messages contain.
+/// How many node log lines error messages include.
 const LOG_TAIL_LINES: usize = 30;
 
 /// The configuration with which a test starts one node process.
@@ -35,8 +35,7 @@ pub struct NodeOptions {
     pub election_timeout_ms: u64,
     /// Value of `--prefault-arena`.
     pub is_arena_prefaulted: bool,
-    /// Additional flags.
-    /// `{data}` stands for the data folder.
+    /// Additional flags. `{data}` stands for the data directory.
     pub extra: Vec<String>,
     /// Whether the gRPC services listen on 0.0.0.0.
     pub on_all_addresses: bool,
@@ -59,7 +58,7 @@ pub struct NodeNetwork {
     pub address: Ipv4Addr,
 }
 
-/// The names of hosts that a node resolves, and its own name among them.
+/// The host names that a node resolves, including its own.
 #[derive(Debug, Clone)]
 pub struct NodeHosts {
     /// The file that the node sees as `/etc/hosts`.
@@ -69,8 +68,8 @@ pub struct NodeHosts {
 }
 
 impl Default for NodeOptions {
-    /// Options for tests that run several clusters at once. Heartbeats and the allocation of arenas would otherwise take
-    /// half of their CPU time.
+    /// Options for tests that run several clusters concurrently. Heartbeats and arena allocation would otherwise take half
+    /// their CPU time.
     fn default() -> Self {
         Self {
             election_timeout_ms: 3 * RAFT_ELECTION_MS_MAX,
@@ -81,7 +80,7 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
-    /// Options of a small node with the defaults of hearthd, for benchmarks and histories of faults.
+    /// Options for a small node with hearthd's defaults, for benchmarks and fault histories.
     pub fn production() -> Self {
         Self {
             host_capacity: "256MiB".into(),
@@ -97,7 +96,7 @@ impl NodeOptions {
         }
     }
 
-    /// Options of a node without a disk tier that needs little memory, with these additional flags.
+    /// Options for a low-memory node without a disk tier, with these additional flags.
     pub fn minimal(flags: &[&str]) -> Self {
         let mut extra = vec!["--router-memory=4MiB".to_owned()];
         extra.extend(flags.iter().map(ToString::to_string));
@@ -105,7 +104,7 @@ impl NodeOptions {
     }
 }
 
-/// A hearthd process with its ports and its folder. Dropping it kills the process.
+/// A hearthd process with its ports and its directory. Dropping it kills the process.
 #[derive(Debug)]
 pub struct NodeProcess {
     /// The address on which the node listens.
@@ -130,17 +129,17 @@ impl NodeProcess {
     /// Starts a node with its data in `folder`. Does not wait until it is ready.
     ///
     /// # Errors
-    /// The binary or the folder cannot be used.
+    /// The binary or the directory cannot be used.
     pub fn start(folder: PathBuf, join: Option<String>, options: NodeOptions) -> anyhow::Result<Self> {
         let mut node = Self::new(folder, join, options)?;
         node.launch()?;
         Ok(node)
     }
 
-    /// Chooses the ports of a node and creates its folder. [`Self::launch`] starts it.
+    /// Chooses a node's ports and creates its directory. [`Self::launch`] starts it.
     ///
     /// # Errors
-    /// The folder cannot be used.
+    /// The directory cannot be used.
     pub fn new(folder: PathBuf, join: Option<String>, options: NodeOptions) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&folder)?;
         if options.clock.is_some() {
@@ -170,8 +169,8 @@ impl NodeProcess {
         self.http_port = free_port();
     }
 
-    /// Starts the process with the node's current ports, folder and options, and appends its output to the node's log. Does
-    /// not wait until it is ready.
+    /// Starts the process with the node's current ports, directory and options, and appends its output to the node's log.
+    /// Does not wait until it is ready.
     ///
     /// # Errors
     /// The process is still running, or cannot be started.
@@ -180,7 +179,7 @@ impl NodeProcess {
             bail!("the node is already running");
         }
         let log = File::options().create(true).append(true).open(self.log_path())?;
-        // The operator creates the folder of a cold node.
+        // The operator creates a cold node's directory.
         if self.is_cold() {
             std::fs::create_dir_all(self.data_dir())?;
         }
@@ -221,7 +220,7 @@ impl NodeProcess {
         Ok(Command::new(hearthd))
     }
 
-    /// Adds the flags for the node's folder, addresses and options to a command that runs hearthd.
+    /// Adds the flags for the node's directory, addresses and options to a command that runs hearthd.
     fn add_flags(&self, command: &mut Command) {
         let data_dir = self.data_dir();
         command.arg("--data-dir").arg(&data_dir);
@@ -257,7 +256,7 @@ impl NodeProcess {
         format!("{}:{}", self.host, self.control_port)
     }
 
-    /// Returns the node's data folder.
+    /// Returns the node's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.folder.join("data")
     }
@@ -268,7 +267,7 @@ impl NodeProcess {
     }
 
     /// Returns the process id, or `None` if the process was not started, or was killed or awaited since. A process that has
-    /// ended by itself keeps its id; [`Self::is_running`] detects that.
+    /// exited on its own keeps its id; [`Self::is_running`] detects that.
     pub fn process_id(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
@@ -282,7 +281,7 @@ impl NodeProcess {
     /// Waits until /readyz returns 200.
     ///
     /// # Errors
-    /// The process ended, or `timeout` has passed. The message contains the end of its log.
+    /// The process exited, or `timeout` has passed. The message contains the end of its log.
     pub async fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -319,7 +318,7 @@ impl NodeProcess {
     /// for some time after the signal.
     ///
     /// # Errors
-    /// The process is not running, or ended instead.
+    /// The process is not running, or exited instead.
     pub fn pause(&self) -> anyhow::Result<()> {
         self.signal(Signal::STOP)?;
         // NOWAIT leaves the status for the later call that reaps the process.
@@ -337,8 +336,7 @@ impl NodeProcess {
         self.signal(Signal::CONT)
     }
 
-    /// Sets the soft limit of a resource for the running process. `None` raises it to the hard limit of the calling
-    /// process.
+    /// Sets a soft resource limit for the running process. `None` raises it to the calling process's hard limit.
     ///
     /// # Errors
     /// The process is not running.
@@ -358,19 +356,19 @@ impl NodeProcess {
         Ok(write_offset(&clock_file(&self.folder), offset_ms)?)
     }
 
-    /// Stops the process (SIGTERM) and waits for its end.
+    /// Shuts the process down gracefully (SIGTERM) and waits for it to exit.
     ///
     /// # Errors
-    /// The process does not end within `timeout`.
+    /// The process does not exit within `timeout`.
     pub async fn stop(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_exit(timeout).await
     }
 
-    /// Waits until the process ends by itself, and returns its exit status.
+    /// Waits until the process exits on its own, and returns its exit status.
     ///
     /// # Errors
-    /// The process does not end within `timeout`.
+    /// The process does not exit within `timeout`.
     pub async fn wait_exit(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
         let deadline = Instant::now() + timeout;
         loop {
@@ -386,7 +384,7 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the log of the node; empty if it has none yet.
+    /// Returns the node's log; empty if it has none yet.
     pub fn read_log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -412,15 +410,15 @@ impl NodeProcess {
 impl Drop for NodeProcess {
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // Ignore errors: the process may have ended already.
+            // Ignore errors: the process may have already exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Returns a command that mounts the file `hosts` over `/etc/hosts` in a new mount namespace, and then executes the program
-/// that the caller appends as arguments. The process keeps its id, so signals reach that program.
+/// Returns a command that mounts the file `hosts` over `/etc/hosts` in a new mount namespace, and then executes the command
+/// that the caller appends as arguments. The process keeps its id, so signals reach that command.
 fn command_with_hosts(hosts: &Path) -> Command {
     let mut command = Command::new("unshare");
     // A user other than root becomes root in a namespace of its own.
@@ -437,12 +435,12 @@ pub fn can_replace_hosts() -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
-/// Returns the path of the file with the clock offset of the node in `folder`.
+/// Returns the clock offset file for the node in `folder`.
 fn clock_file(folder: &Path) -> PathBuf {
     folder.join("clock")
 }
 
-/// Returns the path of the hearthd binary of this build, or of another one in `HEARTH_TEST_HEARTHD`.
+/// Returns the path to this build's hearthd binary, or to the one named by `HEARTH_TEST_HEARTHD`.
 ///
 /// # Errors
 /// The binary was not built.
@@ -453,23 +451,23 @@ pub fn hearthd_binary() -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Returns a command that runs `hearth` of this build with the node at `address`.
+/// Returns a command that runs this build's `hearth` against the node at `address`.
 ///
 /// # Panics
-/// The program was not built.
+/// The binary was not built.
 pub fn hearth_command(address: &str) -> Command {
     let mut command = Command::new(program_path("hearth").expect("hearth is built"));
     command.args(["--addr", address]).env("HEARTH_DEADLINE_MS", TIMEOUT.as_millis().to_string());
     command
 }
 
-/// Returns the path of the program `name` of this build.
+/// Returns the path to this build's binary `name`.
 ///
-/// A test gets the path from Cargo, which has just built the program. Benchmarks use the programs in their own folder.
-/// Cargo keeps tests in another folder than programs, so a test never finds the program of an earlier build.
+/// A test gets the path from Cargo, which has just built the binary. Benchmarks use the binaries in their own directory.
+/// Cargo keeps tests and binaries in different directories, so a test never finds a binary from an earlier build.
 ///
 /// # Errors
-/// The program was not built, or the test is not in the package that owns the program.
+/// The binary was not built, or the test is not in the package that owns it.
 pub fn program_path(name: &str) -> anyhow::Result<PathBuf> {
     let variable = format!("CARGO_BIN_EXE_{name}");
     if let Some(path) = std::env::var_os(&variable) {

@@ -7,7 +7,7 @@ use v1::operate_client::OperateClient;
 use crate::cluster::TestCluster;
 
 impl TestCluster {
-    /// Sets the policy of the cluster, such as the number of replicas.
+    /// Sets the cluster policy, such as the replica count.
     ///
     /// # Errors
     /// The policy is refused, or no leader commits it in time.
@@ -36,17 +36,17 @@ impl TestCluster {
     /// Returns the id of node `index`.
     ///
     /// # Errors
-    /// The node does not answer, or has no id yet.
+    /// The node does not respond, or has no id yet.
     pub async fn node_id(&self, index: usize) -> anyhow::Result<u64> {
         let status = self.status(index).await?;
         let node = status.node.context("the node has no id yet")?;
         Ok(node.node_id)
     }
 
-    /// Returns the progress of drains and replication according to node `index`.
+    /// Returns drain and replication progress according to node `index`.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// The node does not respond.
     pub async fn progress(&self, index: usize) -> anyhow::Result<v1::ReadProgressResponse> {
         let address = format!("http://{}", self.nodes[index].control_address());
         let mut service = OperateClient::connect(address).await?;

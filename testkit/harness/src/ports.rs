@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 const FIRST_PORT: u16 = 20_000;
 const PORT_COUNT: u16 = 12_000;
-/// Number of ports that a process reserves at once, by listening on the first of them.
+/// How many ports a process reserves at a time, by listening on the first one.
 const PORTS_PER_RESERVATION: u16 = 100;
 
 /// The ports reserved by this process. Other processes do not use them, even while a node restarts and does not listen.

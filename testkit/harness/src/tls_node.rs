@@ -1,4 +1,4 @@
-//! A cluster of one node with TLS, a socket for shared memory, and one tenant.
+//! A single-node cluster with TLS, a shared-memory socket, and one tenant.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tempfile::TempDir;
 
 use crate::{CertificateAuthority, NodeOptions, NodeProcess, TestCluster, client_config};
 
-/// A node with TLS, and the authority of its cluster. Dropping it kills the process and deletes its files.
+/// A node with TLS, and its cluster's certificate authority. Dropping it kills the process and deletes its files.
 #[derive(Debug)]
 pub struct TlsNode {
-    /// The node. It precedes the folder, so that it ends before its files are deleted.
+    /// The node. It is declared before the directory, so that it terminates before its files are deleted.
     pub process: NodeProcess,
     /// The authority that has signed the node's certificate.
     pub authority: CertificateAuthority,
@@ -22,15 +22,15 @@ pub struct TlsNode {
 impl TlsNode {
     /// The role of the tenant whose namespace [`Self::launch`] creates.
     pub const TENANT: &str = "hearth://namespace/team-a";
-    /// The role of the engines of the default namespace.
+    /// The role for engines in the default namespace.
     pub const ENGINE: &str = "hearth://namespace/default";
-    /// The role of operators.
+    /// The operator role.
     pub const OPERATOR: &str = "hearth://operator";
 
-    /// Creates the folder and the certificate of a node. [`Self::launch`] starts it.
+    /// Creates a node's directory and certificate. [`Self::launch`] starts it.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn new(options: NodeOptions) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir()?;
         let process = NodeProcess::new(folder.path().join("node"), None, options)?;
@@ -64,10 +64,10 @@ impl TlsNode {
         Ok(())
     }
 
-    /// Issues a certificate with the role in `uri`, and returns a folder for `--tls-dir` that lasts as long as the node.
+    /// Issues a certificate with the role in `uri`, and returns a directory for `--tls-dir` that lasts as long as the node.
     ///
     /// # Errors
-    /// The folder cannot be created.
+    /// The directory cannot be created.
     pub fn issue(&self, uri: &str) -> anyhow::Result<PathBuf> {
         let issued = self.authority.issue_role("hearth", uri)?;
         let folder = tempfile::tempdir_in(self.folder.path())?.keep();
@@ -78,7 +78,7 @@ impl TlsNode {
     /// Returns the certificates of a caller with the role in `uri`.
     ///
     /// # Errors
-    /// Their folder cannot be created.
+    /// Their directory cannot be created.
     pub fn tls(&self, uri: &str) -> anyhow::Result<Tls> {
         Ok(Tls::read(&self.issue(uri)?)?)
     }
@@ -86,7 +86,7 @@ impl TlsNode {
     /// Returns a client with the role in `uri`, which uses only TCP.
     ///
     /// # Errors
-    /// The folder of its certificate cannot be created.
+    /// Its certificate directory cannot be created.
     pub fn client(&self, uri: &str) -> anyhow::Result<Client> {
         Ok(Client::new(ClientConfig {
             tls: Some(self.tls(uri)?),
@@ -106,7 +106,7 @@ impl TlsNode {
         format!("127.0.0.1:{}", self.process.data_port)
     }
 
-    /// Returns the folder with the node's socket for shared memory.
+    /// Returns the directory with the node's shared-memory socket.
     pub fn socket_dir(&self) -> PathBuf {
         self.folder.path().join("sockets")
     }

@@ -1,4 +1,4 @@
-"""GPU memory for tests, through a few functions of a CUDA driver, which may be the fake one."""
+"""GPU memory for tests, through a few CUDA driver functions. The driver may be the fake one."""
 
 import ctypes
 from collections.abc import Callable
@@ -38,7 +38,7 @@ class Driver:
 
 
 class Memory:
-    """Bytes on the GPU, which are written asynchronously in a stream of their own."""
+    """Bytes on the GPU, written asynchronously in a dedicated stream."""
 
     def __init__(self, driver: Driver, content: bytes) -> None:
         self.driver, self.length = driver, len(content)
@@ -49,7 +49,7 @@ class Memory:
         self.write(content)
 
     def write(self, content: bytes) -> None:
-        """Starts to write other bytes."""
+        """Starts overwriting the memory with `content`."""
         self._content = content
         self.driver.cuMemcpyHtoDAsync_v2(c_uint64(self.address), content, c_size_t(self.length), self._stream)
 

@@ -1,4 +1,6 @@
-"""A worker for vLLM's `--worker-cls` that computes NaN on demand, as with a faulty kernel. No store can see the demand."""
+"""A worker for vLLM's `--worker-cls` that computes NaN on demand, as with a faulty kernel. The trigger is invisible to
+stores.
+"""
 
 import os
 from pathlib import Path
@@ -37,7 +39,7 @@ class FaultyWorker(CPUWorker):
 
 
 def _count_faulty_tokens(step: SchedulerOutput) -> int:
-    """Returns how many tokens at the end of a step the file demands to miscompute, and updates the file."""
+    """Returns how many trailing tokens in a step the file requests to miscompute, and updates the file."""
     file = Path(os.environ["NAN_FILE"])
     if not step.total_num_scheduled_tokens or not file.exists():
         return 0

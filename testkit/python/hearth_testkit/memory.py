@@ -1,4 +1,4 @@
-"""What the kernel reports about the memory of a process, and forked children that run a check."""
+"""Process memory information from the kernel, and forked children that run a check."""
 
 import os
 import re

@@ -16,9 +16,9 @@ from .ports import free_port, free_ports
 from .tenants import NEIGHBOUR, TENANT, Certificates, client_context
 
 WAIT_SECONDS_MAX = 120
-"""Limit of the start and of the end of a node. It allows for programs in an emulator on a busy machine."""
+"""Timeout for node startup and shutdown. It allows for emulated binaries on a busy machine."""
 METRICS_AGE_SECONDS_MAX = 0.1
-"""Time for which a node repeats its last answer about metrics."""
+"""How long a node caches its last metrics response."""
 RARE_HEARTBEATS = ("--election-timeout-ms=2000",)
 """Flags for a cluster whose tests need no failover. Without optimisation, the default heartbeats take a third of a core."""
 
@@ -79,7 +79,7 @@ class Node:
             self.operator_flags.append(f"--tls-dir={certificates.operator}")
 
     def use_tls(self, tls_dir: Path) -> None:
-        """Gives the node a folder with certificates for its next start. The methods that call it need `certificates`."""
+        """Gives the node a certificate directory for its next start. Methods that call the node then need `certificates`."""
         self._probe = f"127.0.0.1:{free_port()}"
         self.flags += [f"--tls-dir={tls_dir}", f"--probe-listen={self._probe}"]
 
@@ -103,7 +103,7 @@ class Node:
             self._process = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
 
     def wait(self) -> None:
-        """Waits until the node is ready, which needs a majority of its cluster. Fails immediately if the process ends."""
+        """Waits until the node is ready, which needs a majority of its cluster. Fails immediately if the process exits."""
         assert self._process is not None
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while not self._is_ready():
@@ -112,31 +112,31 @@ class Node:
             time.sleep(0.05)
 
     def stop(self, timeout_s: float = WAIT_SECONDS_MAX) -> None:
-        """Stops the node as systemd and Kubernetes do, and checks that it ends without an error."""
+        """Shuts the node down gracefully as systemd and Kubernetes do, and checks that it exits without an error."""
         self.terminate(timeout_s)
         self.expect_exit(0)
 
     def terminate(self, timeout_s: float = WAIT_SECONDS_MAX) -> None:
-        """Sends SIGTERM, and waits until the process has ended with any status."""
+        """Sends SIGTERM, and waits until the process has exited with any status."""
         assert self._process is not None
         self._process.terminate()
         self._process.wait(timeout_s)
 
     def expect_exit(self, status: int) -> None:
-        """Waits until the process has ended, and checks its exit status."""
+        """Waits until the process has exited, and checks its exit status."""
         assert self._process is not None
         actual_status = self._process.wait(WAIT_SECONDS_MAX)
         assert actual_status == status, f"hearthd has ended with {actual_status}; {self._end_of_log()}"
 
     def call(self, path: str, body: object = None, tls_dir: Path | None = None) -> Any:
-        """Returns the JSON of the response to a GET request, or with a `body` to a POST request.
+        """Sends a GET request, or a POST request if there is a `body`, and returns the JSON response.
 
         `tls_dir` has the caller's certificate, by default that of the tenant's engines. Raises `HTTPError` for a refusal.
         """
         return json.loads(self._read(path, body, tls_dir or (self.certificates and self.certificates.engine)))
 
     def lookup(self, model: str, tokens: list[int], **fields: str) -> dict[str, Any]:
-        """Returns the router's answer to `/v1/lookup`; empty if it knows no such model. `fields` are those of the chain."""
+        """Returns the router's response to `/v1/lookup`; empty if the model is unknown. `fields` are added to the chain."""
         try:
             return self.call("/v1/lookup", {"chain": {"model": model, "token_ids": tokens, **fields}})
         except urllib.error.HTTPError as error:
@@ -149,7 +149,7 @@ class Node:
         return found["cluster"]["disk_blocks"] * found["block_size"] if found.get("cluster") else None
 
     def cached_tokens(self, model: str, tokens: list[int], tier: str = "gpu") -> dict[tuple[str, int], int]:
-        """Returns how many tokens of a prompt the router finds in each engine's own cache, by instance name and rank."""
+        """Returns how many prompt tokens the router finds in each engine's prefix cache, by instance name and rank."""
         found = self.lookup(model, tokens)
         workers = found.get("workers", [])
         return {(each["instance"], each["dp_rank"]): each[f"{tier}_blocks"] * found["block_size"] for each in workers}
@@ -165,12 +165,12 @@ class Node:
         return self._read("/metrics", None, self.certificates and self.certificates.operator).splitlines()
 
     def count_lookups(self, index: str = "directory") -> int:
-        """Returns how many lookups of blocks the node has answered. Those of puts have the `index` "put"."""
+        """Returns how many block lookups the node has served. Lookups for puts have the `index` "put"."""
         lines = self.read_metrics()
         return sum(int(line.split()[-1]) for line in lines if line.startswith(f'hearth_lookup_seconds_count{{index="{index}"'))
 
     def findings(self) -> dict[str, str]:
-        """Returns the facts and the fix of each finding of `hearth status`, by its code."""
+        """Returns the facts and the fix for each `hearth status` finding, keyed by its code."""
         status = json.loads(self._run_as_operator("status", "-o", "json"))
         return {finding["code"]: f"{finding['facts']}; {finding['fix']}" for finding in status["findings"]}
 
@@ -179,7 +179,7 @@ class Node:
         self._run_as_operator("purge", "--model", model, "--namespace", TENANT if self.certificates else "default")
 
     def engines_to_empty(self, model: str) -> list[str]:
-        """Returns the engines of a served name whose own caches may have blocks from before a purge."""
+        """Returns the engines serving a name whose prefix caches may have blocks from before a purge."""
         # The exit status is 1 while the nodes write zeros.
         status = json.loads(self._run_as_operator("purge", "--status", "-o", "json", check=False))
         return [engine["name"] for engine in status["engines_to_empty"] if engine["model"] == model]
@@ -232,7 +232,7 @@ class Node:
 
 
 def start_node(program: Path, data_dir: Path, **options: Any) -> Node:
-    """Returns a new node that is ready. `options` are those of `Node`."""
+    """Starts a new node, and returns it once it is ready. `options` are passed to `Node`."""
     node = Node(program, data_dir, **options)
     node.start()
     return node
@@ -240,7 +240,7 @@ def start_node(program: Path, data_dir: Path, **options: Any) -> Node:
 
 @contextmanager
 def running_cluster(node_count: int, program: Path, folder: Path, **options: Any) -> Iterator[list[Node]]:
-    """Starts a cluster with its data in `folder`, and kills it at the end. `options` are those of `Node`."""
+    """Starts a cluster with its data in `folder`, and kills it on exit. `options` are passed to `Node`."""
     nodes: list[Node] = []
     try:
         for index in range(node_count):

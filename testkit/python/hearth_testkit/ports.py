@@ -1,6 +1,6 @@
-"""Loopback ports that other test programs do not use, even while a server restarts and does not listen.
+"""Loopback ports that other test processes do not use, even while a server restarts and does not listen.
 
-A program reserves a range by listening on its first port until the program ends, like `testkit/harness/src/ports.rs`.
+A process reserves a range by listening on its first port until it exits, like `testkit/harness/src/ports.rs`.
 """
 
 import socket
@@ -19,7 +19,7 @@ def free_port() -> int:
 
 
 def free_events_port() -> int:
-    """Returns a port for `--kv-events-port`. The port of the replay, which is 16 higher, is free too."""
+    """Returns a port for `--kv-events-port`. The replay port, which is 16 higher, is free too."""
     return free_ports(17)[0]
 
 

@@ -1,4 +1,4 @@
-"""The certificates of a cluster with two tenants, as the guide about tenants issues them."""
+"""Certificates for a two-tenant cluster, issued as in the guide about tenants."""
 
 import ssl
 import subprocess
@@ -11,10 +11,10 @@ NEIGHBOUR = "team-b"
 
 
 class Certificates:
-    """An authority, and one folder for `--tls-dir` for each role."""
+    """A certificate authority, and one `--tls-dir` directory per role."""
 
     def __init__(self, hearth: Path, folder: Path) -> None:
-        """Creates the files in the new directory `folder` with the program `hearth`."""
+        """Creates the files in the new directory `folder` with the `hearth` binary."""
         folder.mkdir()
         subprocess.run([hearth, "certs", "init"], cwd=folder, check=True, stdout=subprocess.DEVNULL)
         for role in ("node", "operator", f"namespace/{TENANT}", f"router/{TENANT}", f"namespace/{NEIGHBOUR}"):

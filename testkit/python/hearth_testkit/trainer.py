@@ -9,5 +9,5 @@ class TrainerExtension:
     """vLLM adds these methods to its workers."""
 
     def receive_tensors(self: Any, folder: str) -> None:
-        """Replaces the weights. The folder stands for the trainer's memory, and the engine does not learn its path."""
+        """Replaces the weights. The directory stands in for the trainer's memory, and the engine does not learn its path."""
         self.reload_weights(weights_iterator=iter(load_file(f"{folder}/model.safetensors").items()))

@@ -1,4 +1,4 @@
-//! What the tests of all crates share: the seeds of simulations, the search for planted bugs, and reports of skipped tests.
+//! Test support shared by all crates: simulation seeds, the search for planted bugs, and skipped test reports.
 
 use std::fmt::Debug;
 use std::io::Write;
@@ -7,9 +7,9 @@ use std::ops::Range;
 /// The environment variable with which `make test SUITE=sim` requests a sweep. Its value is the first seed.
 const SWEEP_VARIABLE: &str = "HEARTH_SWEEP_FROM";
 
-/// Returns the seeds of a simulation: `quick_count` seeds in `cargo test`, and `sweep_count` seeds in `make test SUITE=sim`.
+/// Returns a simulation's seeds: `quick_count` seeds in `cargo test`, and `sweep_count` seeds in `make test SUITE=sim`.
 ///
-/// The seeds are fixed, so that the result of a test changes only with the code. `make test SUITE=sim SEED=n` tries other ones.
+/// The seeds are fixed, so that a test's result changes only with the code. `make test SUITE=sim SEED=n` tries other ones.
 ///
 /// # Panics
 /// If `HEARTH_SWEEP_FROM` is set and is not a number.
@@ -23,7 +23,8 @@ pub fn seeds(quick_count: u64, sweep_count: u64) -> Range<u64> {
     first..first + sweep_count
 }
 
-/// Returns the number of cases of a slow property test: `quick_count` in `cargo test`, and `sweep_count` in `make test SUITE=sim`.
+/// Returns the case count for a slow property test: `quick_count` in `cargo test`, and `sweep_count` in `make test
+/// SUITE=sim`.
 pub fn cases(quick_count: u32, sweep_count: u32) -> u32 {
     if std::env::var_os(SWEEP_VARIABLE).is_some() { sweep_count } else { quick_count }
 }

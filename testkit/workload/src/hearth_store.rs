@@ -22,11 +22,11 @@ pub struct HearthStore {
     spare_buffers: Mutex<Vec<BlockBuf>>,
 }
 
-/// Creates a client for each node of the cluster that is up, so that a replay has one worker on each node. Each client
-/// uses a different node as its own, and has the other settings of `client`.
+/// Creates a client for each cluster node that is up, so that a replay has one worker on each node. Each client has a
+/// different local node, and takes its other settings from `client`.
 ///
 /// # Errors
-/// [`DiscoveryError`] if no member answers.
+/// [`DiscoveryError`] if no member responds.
 pub async fn worker_clients(client: &Client) -> Result<Vec<Client>, DiscoveryError> {
     let nodes = client.admin().nodes().await?.nodes;
     let mut addresses: Vec<String> = nodes
@@ -35,7 +35,7 @@ pub async fn worker_clients(client: &Client) -> Result<Vec<Client>, DiscoveryErr
         .map(|node| node.control_address)
         .collect();
 
-    // The first seed of a client is its own node, so each client gets another rotation of the addresses.
+    // A client's first seed is its local node, so each client gets a different rotation of the addresses.
     let mut clients = Vec::new();
     for _ in 0..addresses.len() {
         let config = ClientConfig { seeds: addresses.clone(), ..client.config().clone() };
@@ -101,7 +101,7 @@ impl BlockStore for HearthStore {
     ) -> Result<HeldPrefix<LookupResult>, StoreErrorKind> {
         let chain = Chain::from_keys(chain.to_vec()).map_err(|_| StoreErrorKind::BadRequest)?;
         let lookup = self.client.lookup(&chain, Some(deadline)).await;
-        // A lookup of the client does not fail. It has no source if no node has answered.
+        // A client lookup never fails. It has no source if no node responded.
         if lookup.source().is_none() {
             return Err(StoreErrorKind::Unreachable);
         }

@@ -1,7 +1,7 @@
 //! A cache that never evicts. Its hit rate is the upper bound for every store.
 //!
-//! The total number of hits does not depend on the order of requests, because each block is missed exactly
-//! once, by the first request for it. The order only affects the hit rate over time.
+//! The total number of hits does not depend on request order, because each block is missed exactly once, by the first request
+//! for it. The order only affects the hit rate over time.
 
 use crate::sessions::{BlockTree, ChainTip};
 
@@ -26,8 +26,8 @@ impl InfiniteCache {
         cache
     }
 
-    /// Serves a request: returns how many blocks of `prompt` are cached, contiguous from its start, and then caches the
-    /// whole chain `output`. That chain is the prompt with its answer, so it must be `prompt` or a descendant of it.
+    /// Serves a request: returns how many blocks of `prompt` are cached, contiguous from its start, and then caches the whole
+    /// chain `output`. That chain is the prompt with its output, so it must be `prompt` or a descendant of it.
     pub fn observe(&mut self, tree: &BlockTree, prompt: ChainTip, output: ChainTip) -> usize {
         let hit_blocks = self.held_prefix(tree, prompt);
         let mut block = output;

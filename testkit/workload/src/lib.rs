@@ -10,8 +10,8 @@
 //! | [`sessions`] | workloads, generated from a seed or read from a trace |
 //! | [`engine`] | serves the requests of a workload from any [`BlockStore`] |
 //! | `hearth_store.rs` | [`HearthStore`], the [`BlockStore`] of a cluster |
-//! | [`content`] | contents of blocks, derived from their keys, and their verification |
-//! | [`infinite_cache`] | the upper bound of the hit rate |
+//! | [`content`] | block contents, derived from their keys, and their verification |
+//! | [`infinite_cache`] | the upper bound on the hit rate |
 //! | [`report`], [`plot`] | results as tables, JSON and SVG |
 //! | [`options`], `run.rs` | [`run()`] executes a replay with the given command-line options |
 //!
@@ -29,7 +29,7 @@
 //! The types to know first are [`Workload`](sessions::Workload), the sessions to replay, [`BlockStore`], the
 //! store under test, and [`ReplayReport`], the result.
 //!
-//! *Cancel safety*: dropping the future of [`run()`] ends the replay.
+//! *Cancel safety*: dropping the future of [`run()`] cancels the replay.
 
 pub mod engine;
 mod hearth_store;

@@ -1,4 +1,4 @@
-//! Command-line options of a replay, shared by the commands of `hearth-bench` that replay a workload.
+//! Replay command-line options, shared by the `hearth-bench` commands that replay a workload.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -32,9 +32,9 @@ pub struct ReplayArgs {
 
     /// Generate this many coding-agent sessions [default: 16, with --quick 4].
     ///
-    /// They resemble recorded ones: a shared start with tool definitions and system prompt, turns that append
-    /// tool results and answers, compaction near the limit of the context window, and sub-agents. A session
-    /// of Claude Code has about 60 requests, with prompts of about 100,000 tokens.
+    /// They resemble recorded ones: a shared prefix with tool definitions and system prompt, turns that append tool results
+    /// and responses, compaction near the context window limit, and sub-agents. A Claude Code session has about 60 requests,
+    /// with prompts of about 100,000 tokens.
     #[arg(long, value_name = "N", value_parser = parse_positive)]
     pub agents: Option<usize>,
 
@@ -104,7 +104,7 @@ pub struct ReplayArgs {
     #[arg(long)]
     pub check: bool,
 
-    /// End within a minute: generate fewer sessions, and send no request after 40 seconds.
+    /// Finish within a minute: generate fewer sessions, and send no request after 40 seconds.
     #[arg(long)]
     pub quick: bool,
 }

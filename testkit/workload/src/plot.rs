@@ -1,4 +1,4 @@
-//! Charts of measurements as SVG text, for the report of a replay.
+//! SVG charts for replay reports.
 
 use std::io;
 use std::iter;
@@ -20,15 +20,15 @@ use plotters::series::DashedLineSeries;
 ///
 /// *Source*: Okabe and Ito, 2008.
 pub const VERMILION: RGBColor = RGBColor(0xd5, 0x5e, 0x00);
-/// Another colour of the same palette as [`VERMILION`].
+/// Blue, from the same palette as [`VERMILION`].
 pub const BLUE: RGBColor = RGBColor(0x00, 0x72, 0xb2);
-/// Another colour of the same palette as [`VERMILION`].
+/// Green, from the same palette as [`VERMILION`].
 pub const GREEN: RGBColor = RGBColor(0x00, 0x9e, 0x73);
-/// Another colour of the same palette as [`VERMILION`].
+/// Purple, from the same palette as [`VERMILION`].
 pub const PURPLE: RGBColor = RGBColor(0xaa, 0x44, 0x99);
-/// Another colour of the same palette as [`VERMILION`].
+/// Orange, from the same palette as [`VERMILION`].
 pub const ORANGE: RGBColor = RGBColor(0xe6, 0x9f, 0x00);
-/// Another colour of the same palette as [`VERMILION`].
+/// Grey, from the same palette as [`VERMILION`].
 pub const GREY: RGBColor = RGBColor(0x6b, 0x72, 0x80);
 
 const FONT: &str = "sans-serif";
@@ -53,7 +53,7 @@ pub struct Panel {
     pub x_scale: Scale,
     /// A corner that the curves leave free.
     pub legend: SeriesLabelPosition,
-    /// The ends of the y axis. `None` is from zero to the highest point.
+    /// The y axis range. `None` means from zero to the highest point.
     pub y_range: Option<Range<f64>>,
     /// The curves. Later ones are drawn over earlier ones.
     pub curves: Vec<Curve>,

@@ -1,4 +1,4 @@
-//! Progress display of a replay: a progress bar on a terminal, otherwise a line every few seconds.
+//! Replay progress display: a progress bar on a terminal, otherwise a line every few seconds.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;

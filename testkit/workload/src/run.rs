@@ -1,4 +1,4 @@
-//! Execution of a replay, from its options to the report and the charts.
+//! Replay execution, from the options to the report and charts.
 
 use std::io;
 use std::path::PathBuf;
@@ -54,7 +54,7 @@ impl Classified for RunError {
 /// # Errors
 /// [`RunError`]. The caller must correct the options.
 ///
-/// *Cancel safety*: dropping the future ends the replay. No file is written.
+/// *Cancel safety*: dropping the future cancels the replay. No file is written.
 pub async fn run<S: BlockStore>(
     args: &ReplayArgs,
     stores: Vec<Arc<S>>,

@@ -17,7 +17,7 @@ from hearth_testkit import Node, until
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256
 OMITTED_TOKENS = 8
-"""The stored end of a prompt leaves out at least this many tokens (docs/internals/snapshots.md)."""
+"""An end-of-prompt snapshot omits at least this many tokens (docs/internals/snapshots.md)."""
 STAGING_BLOCKS = 32
 GRACE_SECONDS = 0.05
 INSTANCE = "other"

@@ -1,7 +1,7 @@
-"""AgentX, scaled down: aiperf replays sessions of Claude Code against the gateway, two engines and a node.
+"""AgentX, scaled down: aiperf replays Claude Code sessions against the gateway, two engines and a node.
 
-A trace has one hash for each complete block of a prompt. aiperf makes every block 64 tokens long, whatever the trace
-states. Scaling therefore keeps the last hash of every 32, so that prompts share about the same parts as before.
+A trace has one hash for each complete prompt block. aiperf makes every block 64 tokens long, whatever the trace states.
+Scaling therefore keeps the last hash of every 32, so that prompts share about the same parts as before.
 """
 
 import json
@@ -30,12 +30,12 @@ REQUESTS_MAX = 40
 CONTEXT_TOKENS = 8_192
 """The context window and the cache of each engine: 262,144 tokens before scaling."""
 PROMPT_TOKENS_MAX = 200_000
-"""Sessions end before a longer prompt. The rest of the window is for the template, which is not scaled, and the answer."""
+"""Sessions end before a longer prompt. The rest of the window is for the template, which is not scaled, and the output."""
 SESSIONS_PER_CLIENT = 4
 
 
 def generate_session(number: int) -> dict[str, Any]:
-    """Returns a session in the format of the traces, with typical lengths and times of a coding agent."""
+    """Returns a session in the trace format, with a coding agent's typical lengths and times."""
     random = Random(number)
     prompt_tokens = 16_000
     now_s = 0.0
@@ -70,7 +70,7 @@ def generate_session(number: int) -> dict[str, Any]:
 
 
 def read_sessions(trace: Path) -> Iterator[dict[str, Any]]:
-    """Reads a folder with one JSON file for each session, or a file with one line for each."""
+    """Reads a directory with one JSON file per session, or a file with one line per session."""
     if trace.is_dir():
         for file in sorted(trace.glob("*.json")):
             yield json.loads(file.read_text())
@@ -154,7 +154,7 @@ def aiperf_arguments(options: Namespace, url: str, model: str, sessions_folder: 
         *("--random-seed", 1),
         *("--concurrency", options.concurrency),
         *("--benchmark-duration", options.duration_s),
-        # Random weights can answer with only a special token, and aiperf counts an empty answer as an error.
+        # Random weights can output only a special token, and aiperf counts an empty response as an error.
         *("--extra-inputs", '{"skip_special_tokens": false}'),
         *("--workers-max", 1),
         *("--record-processors", 1),

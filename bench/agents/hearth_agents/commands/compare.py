@@ -1,9 +1,9 @@
-"""Hearth against its peers and no store on a good day: default settings, two hosts, and no fault of the store.
+"""Comparison of Hearth, its peers and no store under normal conditions: default settings, two hosts, and no store faults.
 
-The sessions exceed the caches of the engines and the memory of the store. Each run has new processes and the same requests.
-Stores that share files between hosts have them on a network file system, so that the blocks of every store cross the network.
-Halfway through, one engine is killed and restarted, and one is added. The sessions and the clock pause meanwhile, so that the
-time to load a model is in no figure. A call continues the report of an earlier one with the same options and releases.
+The sessions exceed the engines' caches and the store's memory. Each run has new processes and the same requests. Stores that
+share files between hosts have them on a network file system, so that every store's blocks cross the network. Halfway through,
+one engine is killed and restarted, and one is added. The sessions and the clock pause meanwhile, so that model load time is
+excluded from all results. An invocation continues an earlier report with the same options and releases.
 """
 
 import asyncio
@@ -37,14 +37,14 @@ from ..tables import format_median, format_table
 
 HOST_COUNT = 2
 CHOICE_OPTIONS = ("output", "runs", "router")
-"""The options that choose which runs are made, and change the figures of none."""
+"""The options that select runs without affecting any run's results."""
 ROUTERS = {"sticky": StickyRouter, "smg": SmgRouter, "dynamo": DynamoRouter, "gateway": HearthGateway}
 COLUMNS = {
     "computed tokens": ("computed_tokens", "{:,.0f}"),
     "first token, p50 (ms)": ("first_token_p50_ms", "{:,.0f}"),
     "p99 (ms)": ("first_token_p99_ms", "{:,.0f}"),
 }
-"""The name of a figure and its format, by the title of its column."""
+"""Each result's name and format, keyed by column title."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class Measurement:
     serving_s: float = 0.0
     """Time during which the sessions ran."""
     work: Counter[str] = field(default_factory=Counter)
-    """Increase of the figures of `read_work` during that time."""
+    """The increase in the `read_work` counters during that time."""
 
     def add_turns(self, router: Router, group: EngineGroup, sessions: list[list[Turn]]) -> None:
         """Serves some turns of each session, and adds their results."""
@@ -76,7 +76,7 @@ class Measurement:
 
 
 def read_work(group: EngineGroup) -> Counter[str]:
-    """Returns the work of the engines since they have started."""
+    """Returns the work that the engines have done since they started."""
     return Counter(
         model_tokens=sum(engine.read_computed_tokens().total() for engine in group.engines),
         loaded_tokens=int(sum(engine.read_counter("external_prefix_cache_hits") for engine in group.engines)),
@@ -112,7 +112,7 @@ class Comparison:
             )
 
     def measure(self, setup: Setup) -> dict[str, Any]:
-        """Runs all sessions once, and returns the figures. If the store fails or hangs, returns an `error` in their place."""
+        """Runs all sessions once, and returns the results. If the store fails or hangs, returns an `error` in their place."""
         result: dict[str, Any] = {"store": setup.store.name, "router": setup.router.name}
         try:
             with time_limit(self._options.run_timeout_s):
@@ -124,7 +124,7 @@ class Comparison:
         return result
 
     def _summarize(self, setup: Setup, measurement: Measurement) -> dict[str, Any]:
-        """Returns the figures of a run."""
+        """Returns a run's results."""
         answers = measurement.answers
         if sum(answer.prompt_tokens for answer in answers) != self.prompt_tokens:
             raise RunError("the engines have rendered other prompts than the model's template: remove --chat-template")
@@ -191,7 +191,7 @@ class Comparison:
 
 
 async def serve(router: Router, sessions: list[list[Turn]]) -> list[Answer]:
-    """Runs all sessions at the same time. Returns their answers, session by session."""
+    """Runs all sessions concurrently. Returns their responses, session by session."""
     async with open_client() as client:
         running = [serve_session(router, client, turns) for turns in sessions]
         answers_by_session = await asyncio.gather(*running)
@@ -199,7 +199,7 @@ async def serve(router: Router, sessions: list[list[Turn]]) -> list[Answer]:
 
 
 async def serve_session(router: Router, client: ClientSession, turns: list[Turn]) -> list[Answer]:
-    """Sends the requests of one session in order, each after the time of its tool."""
+    """Sends one session's requests in order, each after its tool delay."""
     answers = []
     for turn in turns:
         await asyncio.sleep(turn.tool_s)
@@ -225,7 +225,7 @@ class Report:
                 log(f"the earlier report has other options or releases, and is now {earlier_path}")
 
     def find_or_measure(self, setup: Setup, repetition: int) -> dict[str, Any]:
-        """Returns the figures of a run, and makes the run if the report lacks it."""
+        """Returns a run's results, and executes the run if the report does not have it."""
         for result in self._content["runs"]:
             if (result["store"], result["router"], result["repetition"]) == (setup.store.name, setup.router.name, repetition):
                 return result
@@ -242,14 +242,16 @@ class Report:
         return result
 
     def _count_different_answers(self, answers: list[str]) -> int:
-        """Compares the answers of a run with those of the first run."""
+        """Compares a run's outputs with the first run's."""
         if not self._content["first_answers"]:
             self._content["first_answers"] = answers
         return sum(answer != first for answer, first in zip(answers, self._content["first_answers"], strict=True))
 
 
 def format_results(results: dict[Setup, list[dict[str, Any]]], missing_stores: dict[str, str]) -> str:
-    """Returns the medians as Markdown, each with the lowest and the highest value. `missing_stores` says why each has none."""
+    """Returns the medians as Markdown, each with the lowest and the highest value. `missing_stores` gives the reason for each
+    store without results.
+    """
     no_figures = ["–"] * len(COLUMNS)
     rows = []
     for setup, runs in results.items():

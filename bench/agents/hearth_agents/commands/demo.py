@@ -59,11 +59,11 @@ TOOL = {
 TICKET_LINES = 70
 """Lines of a log in the first prompt."""
 TOOL_LINES = 6
-"""Lines of a log that one call of the tool returns."""
+"""Log lines returned per tool call."""
 BAR_CHARACTERS = 12
 
 Results = dict[str, list[list[Answer]]]
-"""The answers of each side, by turn and agent."""
+"""Each side's responses, by turn and agent."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +134,7 @@ class Agent:
 
 
 async def run_agents(group: EngineGroup, url: str, turns: list[list[Answer]], show: Callable[[], None]) -> None:
-    """Runs all agents turn by turn, and appends their answers to `turns`."""
+    """Runs all agents turn by turn, and appends their responses to `turns`."""
     agents = [Agent(number) for number in range(len(SERVICES))]
     async with open_client() as client:
         for turn in range(TURNS):
@@ -148,7 +148,7 @@ async def run_agents(group: EngineGroup, url: str, turns: list[list[Answer]], sh
 
 
 def count_computed(answers: list[Answer]) -> int:
-    """Returns the prompt tokens that engines have computed for some answers."""
+    """Returns the prompt tokens that engines have computed for these responses."""
     return sum(answer.computed_tokens for answer in answers)
 
 
@@ -208,7 +208,7 @@ def write_chart(results: Results, model: str, path: Path) -> None:
 
 
 def add_tools_to_template(model: str, folder: Path) -> str:
-    """Returns a folder with the files of a model, and with a template that shows tools."""
+    """Returns a directory with a model's files, and with a template that shows tools."""
     snapshot = Path(snapshot_download(model, allow_patterns=["*.json", "*.safetensors"]))
     for file in snapshot.iterdir():
         (folder / file.name).symlink_to(file)
@@ -217,7 +217,7 @@ def add_tools_to_template(model: str, folder: Path) -> str:
 
 
 def print_summary(console: Console, results: Results) -> None:
-    """Prints the cost of each side after the kill, and how many answers are equal on both sides."""
+    """Prints each side's cost after the kill, and how many outputs match on both sides."""
     console.print("\nAfter the kill:")
     texts_by_side = []
     for name, turns in results.items():
@@ -233,7 +233,7 @@ def print_summary(console: Console, results: Results) -> None:
 
 
 def run(options: Namespace, folder: Path) -> None:
-    """Runs both sides one after the other, so that they do not compete for the processor."""
+    """Runs the two sides sequentially, so that they do not compete for CPU."""
     console = Console(highlight=False)
     model_name = options.model or SMALL_MODEL
     model = options.model or add_tools_to_template(model_name, folder)

@@ -1,7 +1,8 @@
 """Throughput and TTFT while the sessions grow beyond those that fit into a store in memory.
 
-Each setup starts once. Sessions are then added for each load, and join in the middle of their conversations. The measurement
-starts some time after all of them have had an answer, so the store is warm and their arrival no longer counts.
+Each setup starts once. Sessions are then added for each load level, and join in the middle of their conversations. The
+measurement starts some time after all of them have received a response, so the store is warm and their arrival no longer
+counts.
 """
 
 import asyncio
@@ -48,10 +49,10 @@ ROUTERS = {
 CACHED_PROMPTS = 3
 """The longest prompts that fit into the cache of an engine."""
 STEPS_PER_PROMPT = 12
-"""The steps of the longest prompt. That is the ratio of 100,000 tokens to a step on a GPU."""
+"""Steps needed for the longest prompt. That is the ratio of 100,000 tokens to a step on a GPU."""
 RETRY_SECONDS = 1.0
 REFUSALS_MAX = 600
-"""After this many refusals of one request, the engines have probably ended."""
+"""After this many refusals of one request, the engines have probably exited."""
 COLUMNS = {
     "sessions": ("sessions", "{}"),
     "responses/s": ("responses_per_s", "{:.2f}"),
@@ -62,7 +63,7 @@ COLUMNS = {
     "refusals": ("refusals", "{}"),
     "CPU cores of the store": ("store_cores", "{:.2f}"),
 }
-"""The name of a result and its format, by the title of its column."""
+"""Each result's name and format, keyed by column title."""
 
 
 @dataclass
@@ -87,7 +88,7 @@ class Agents:
         self.requests: list[Request] = []
 
     async def grow_to(self, agent_count: int) -> None:
-        """Adds agents, and returns when each of them has had an answer."""
+        """Adds agents, and returns when each has received a response."""
         first_answers = [asyncio.Event() for _ in range(agent_count - len(self._tasks))]
         self._tasks += [asyncio.create_task(self._run(first_answer)) for first_answer in first_answers]
         while not all(first_answer.is_set() for first_answer in first_answers):

@@ -1,7 +1,7 @@
 """A meter for any KV connector, which vLLM loads in place of the connector's own module.
 
-The usage in vLLM's answers counts a token as cached even if its load has failed and the engine has computed it. So after each
-step that computes tokens, the meter appends one line of JSON to a file: the tokens of the step, by the id of their request.
+The usage field in vLLM's responses counts a token as cached even if its load has failed and the engine has computed it. So
+after each step that computes tokens, the meter appends one line of JSON to a file: the step's tokens, keyed by request id.
 """
 
 import json

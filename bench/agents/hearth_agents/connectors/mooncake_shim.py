@@ -17,7 +17,7 @@ class CompletedEvent:
         """Does nothing."""
 
     def synchronize(self) -> None:
-        """Returns at once."""
+        """Returns immediately."""
 
 
 torch.cuda.Event = CompletedEvent

@@ -1,7 +1,7 @@
 """vLLM's offloading with tiers, on a CPU.
 
-vLLM copies blocks between the engine's cache and its memory tier with CUDA. This module replaces that copy with one by the
-processor. The scheduler's part and the tier of files are unchanged.
+vLLM copies blocks between the engine's cache and its memory tier with CUDA. This module replaces that copy with a CPU copy.
+The scheduler side and the file tier are unchanged.
 """
 
 from typing import Any
@@ -12,7 +12,7 @@ from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 
 class BlockCopier:
-    """Copies blocks in one direction, at once. vLLM dictates the names of the methods and their arguments."""
+    """Copies blocks synchronously in one direction. vLLM dictates the method and argument names."""
 
     def __init__(self, *, gpu_tensors: list[Any], cpu_tensors: list[Any], gpu_to_cpu: bool, **_: Any) -> None:
         cache = [tensor.numpy() for tensor in gpu_tensors]
@@ -34,7 +34,7 @@ class BlockCopier:
         return results
 
     def wait(self, job_ids: set[int]) -> None:
-        """Returns at once."""
+        """Returns immediately."""
 
     def shutdown(self) -> None:
         """Does nothing."""

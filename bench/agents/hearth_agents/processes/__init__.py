@@ -37,21 +37,21 @@ PACKAGES = {
     "hearthd": "hearth_kv-*.whl",
     "mooncake_master": "mooncake-transfer-engine",
 }
-"""The packages of the programs whose names do not suffice to install them."""
+"""The packages for binaries whose package name cannot be derived from their own."""
 
 
 class Processes(ExitStack):
-    """A temporary folder, and processes that are killed with their children at the end of the `with` block."""
+    """A temporary directory, and processes that are killed with their children when the `with` block exits."""
 
     def __init__(self, namespace: str | None = None) -> None:
-        """`namespace` is the network namespace in which `start` runs programs, if it is not that of the caller."""
+        """`namespace` is the network namespace in which `start` runs commands, if it differs from the caller's."""
         super().__init__()
         self.namespace = namespace
         self.folder = Path(self.enter_context(TemporaryDirectory(prefix="hearth-agents-")))
         self._running: dict[str, psutil.Process] = {}
 
     def start(self, name: str, program: str, *arguments: object, **variables: str) -> None:
-        """Starts a program with further environment variables."""
+        """Starts a command with additional environment variables."""
         command = [find_program(program), *map(str, arguments)]
         log = self.folder / f"{name}.log"
         variables |= {"HEARTH_SOCKET_DIR": str(self.folder), "TMPDIR": str(self.folder), "VLLM_RPC_BASE_PATH": str(self.folder)}
@@ -76,7 +76,7 @@ class Processes(ExitStack):
         self.callback(self.kill, name)
 
     def run(self, program: str, *arguments: object) -> int:
-        """Runs a program with this process's output, and returns its exit status."""
+        """Runs a command with this process's output, and returns its exit status."""
         self._running[program] = psutil.Popen([find_program(program), *map(str, arguments)], start_new_session=True)
         self.callback(self.kill, program)
         return self._running[program].wait()
@@ -101,7 +101,7 @@ class Processes(ExitStack):
             time.sleep(POLL_SECONDS)
 
     def stop(self, name: str) -> None:
-        """Sends SIGTERM to a process and its children, and kills them when it has ended or `STOP_SECONDS_MAX` have passed."""
+        """Sends SIGTERM to a process and its children, and kills them when it has exited or `STOP_SECONDS_MAX` have passed."""
         if not self.is_running(name):
             return
         self.send_signal(name, signal.SIGTERM)
@@ -114,17 +114,17 @@ class Processes(ExitStack):
         self.send_signal(name, signal.SIGSTOP)
 
     def send_signal(self, name: str, number: signal.Signals) -> None:
-        """Sends a signal to a process and its children, unless they have ended."""
+        """Sends a signal to a process and its children, unless they have exited."""
         if self.is_running(name):
             os.killpg(self._running[name].pid, number)
 
     def is_running(self, name: str) -> bool:
-        """Returns whether a process has started and has not ended."""
+        """Returns whether a process has started and has not exited."""
         process = self._running.get(name)
         return process is not None and is_alive(process.pid)
 
     def read_cpu_seconds(self, name: str) -> float:
-        """Returns the processor time of a process and its running children; 0 if it does not run."""
+        """Returns the CPU time used by a process and its running children; 0 if it is not running."""
         if not self.is_running(name):
             return 0.0
         process = self._running[name]
@@ -135,7 +135,7 @@ class Processes(ExitStack):
         """Waits until a condition on a process is true and raises no `OSError`.
 
         Raises:
-            RunError: The process has ended, or is not ready in time.
+            RunError: The process has exited, or is not ready in time.
         """
         deadline = time.monotonic() + START_SECONDS_MAX
         while self.is_running(name) and time.monotonic() < deadline:
@@ -146,7 +146,7 @@ class Processes(ExitStack):
         raise RunError("\n".join([f"{name} did not start. Its log has:", *self._read_log_excerpt(name)]))
 
     def wait_for_url(self, name: str, url: str) -> None:
-        """Waits until a process answers at an address without an error."""
+        """Waits until a process responds at an address without an error."""
         self.wait_until(name, lambda: fetch(url) is not None)
 
     def _read_log_excerpt(self, name: str) -> list[str]:
@@ -157,7 +157,7 @@ class Processes(ExitStack):
 
 
 def is_alive(process_id: int) -> bool:
-    """Returns whether a process exists and has not ended."""
+    """Returns whether a process exists and has not exited."""
     try:
         return psutil.Process(process_id).status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -191,7 +191,7 @@ def is_cpu() -> bool:
 
 
 def find_program(name: str) -> str:
-    """Returns the path of a program beside Python or in `PATH`, or raises `RunError`."""
+    """Returns the path to a binary next to Python or on `PATH`, or raises `RunError`."""
     folders = [str(Path(sys.executable).parent), *os.get_exec_path()]
     path = shutil.which(name, path=os.pathsep.join(folders))
     if path is None:
@@ -214,6 +214,6 @@ def local_opener() -> urllib.request.OpenerDirector:
 
 
 def sum_metric(metrics: str, name: str) -> float:
-    """Returns the sum of the series that begin with `name`, in the text format of Prometheus."""
+    """Returns the sum of the series that start with `name`, from metrics in the Prometheus text format."""
     series = [line for line in metrics.splitlines() if line.startswith(name)]
     return sum(float(line.split()[-1]) for line in series)

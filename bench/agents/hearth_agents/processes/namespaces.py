@@ -1,4 +1,4 @@
-"""Network namespaces of Linux, in which processes run as if on separate hosts."""
+"""Linux network namespaces, in which processes run as if on separate hosts."""
 
 import ctypes
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 CLONE_NEWNET = 0x4000_0000
 NAMED_NAMESPACES = Path("/var/run/netns")
-"""The folder in which `ip netns add` creates namespaces."""
+"""The directory in which `ip netns add` creates namespaces."""
 
 
 def enter_namespace(name: str) -> None:

@@ -1,4 +1,4 @@
-"""The compared stores. Each runs on all hosts of a site, and has a module of its own."""
+"""The compared stores. Each runs on all hosts in a site, and has its own module."""
 
 import time
 from dataclasses import dataclass, field
@@ -56,7 +56,7 @@ class Connection:
 
 
 class Store:
-    """No store, and the interface of all stores."""
+    """The base class for all stores. Used directly, it means running without a store."""
 
     name = "no store"
     packages: tuple[str, ...] = ()
@@ -66,7 +66,7 @@ class Store:
     has_leader = False
     """Whether one of these processes leads the metadata of all hosts."""
     uses_shared_folder = False
-    """Whether the store keeps its files in the hosts' shared folder, instead of on their disks."""
+    """Whether the store keeps its files in the hosts' shared directory, instead of on their disks."""
 
     def __init__(self, site: Site, settings: StoreSettings) -> None:
         self.site = site
@@ -80,13 +80,13 @@ class Store:
             self.wait_for_host(host)
 
     def start_host(self, host: Host) -> None:
-        """Starts the processes of one host, for the first time or again."""
+        """Starts or restarts one host's processes."""
 
     def wait_for_host(self, host: Host) -> None:
-        """Waits until the processes of a host are ready."""
+        """Waits until a host's processes are ready."""
 
     def restart_host(self, host: Host, down_s: float) -> None:
-        """Stops the processes of a host with SIGTERM, starts them again after `down_s`, and waits until they are ready."""
+        """Stops a host's processes with SIGTERM, starts them again after `down_s`, and waits until they are ready."""
         for name in self.process_names:
             host.processes.stop(name)
         time.sleep(down_s)
@@ -121,5 +121,5 @@ class Store:
             time.sleep(STORED_POLL_SECONDS)
 
     def read_cpu_seconds(self) -> float:
-        """Returns the processor time of the store's running processes on all hosts."""
+        """Returns the CPU time used by the store's running processes on all hosts."""
         return sum(host.processes.read_cpu_seconds(name) for host in self.site.hosts for name in self.process_names)

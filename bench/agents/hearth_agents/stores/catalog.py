@@ -24,13 +24,13 @@ STORES: dict[str, type[Store]] = {
 
 
 class NotInstalledError(Exception):
-    """A store lacks one of its packages."""
+    """One of a store's packages is missing."""
 
 
 def find_release(store: type[Store]) -> str:
-    """Returns the versions of a store and of vLLM, and a digest of the module that configures the store.
+    """Returns the store and vLLM versions, and a digest of the module that configures the store.
 
-    Hearth's builds all have one version, so its digest also covers the node's program and the Python package.
+    Hearth's builds all have one version, so its digest also covers the node binary and the Python package.
 
     Raises:
         NotInstalledError: One of the store's packages is missing.

@@ -1,4 +1,4 @@
-"""vLLM's own offloading, with a tier of files in the shared folder. It runs within the engines, and has no processes.
+"""vLLM's own offloading, with a file tier in the shared directory. It runs within the engines, and has no processes.
 
 Source: vLLM's guide to KV offloading, and `vllm/v1/kv_offload/tiering`.
 """

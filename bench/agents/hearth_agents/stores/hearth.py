@@ -20,12 +20,12 @@ ROLES = {
     DEFAULT_TENANT: f"namespace/{DEFAULT_TENANT}",
     OTHER_TENANT: f"namespace/{OTHER_TENANT}",
 }
-"""The role of each certificate, by the name of its folder."""
+"""Each certificate's role, keyed by directory name."""
 
 
 @dataclass(frozen=True)
 class NodePorts:
-    """The ports of a node, which it keeps over a restart."""
+    """A node's ports, which it keeps across a restart."""
 
     control: int = field(default_factory=free_port)
     data: int = field(default_factory=free_port)
@@ -47,15 +47,15 @@ class HearthStore(Store):
         self._has_tls = settings.is_safest or settings.has_tenants
 
     def address_of(self, host: Host) -> str:
-        """Returns the address at which clients call the node of a host."""
+        """Returns the address at which clients call a host's node."""
         return f"{host.address}:{self._ports[host].control}"
 
     def url_of(self, host: Host) -> str:
-        """Returns the address of the HTTP service of a host's node, for a cluster without TLS."""
+        """Returns the HTTP address of a host's node, for a cluster without TLS."""
         return f"http://{host.address}:{self._ports[host].http}"
 
     def count_puts(self, host: Host) -> int:
-        """Returns the number of blocks that the node of a host has stored."""
+        """Returns the number of blocks that a host's node has stored."""
         return int(sum_metric(fetch(f"{self.url_of(host)}/metrics"), "hearth_puts_total"))
 
     def start(self) -> None:
@@ -102,7 +102,7 @@ class HearthStore(Store):
         return Connection(transfer_config, options, launch["variables"])
 
     def find_leader(self) -> tuple[Host, str]:
-        """Returns the leader of the control group. The groups of the directory may have other leaders."""
+        """Returns the control group's leader. The directory groups may have other leaders."""
         nodes = self._read_nodes()
         control_group = nodes[0]["groups"][0]
         addresses = {node["node"]["node_id"]: node["node"]["name"] for node in nodes}
@@ -127,7 +127,7 @@ class HearthStore(Store):
 
 
 def create_certificates(folder: Path) -> None:
-    """Creates an authority, and a folder for each of `ROLES`, as docs/operations/security.md describes."""
+    """Creates an authority, and a directory for each of `ROLES`, as docs/operations/security.md describes."""
     certs = [find_program("hearth"), "certs"]
     run_checked([*certs, "init", "--authority", folder])
     for name, role in ROLES.items():

@@ -1,6 +1,7 @@
-"""LMCache, with one server on each host and their disk tier in the shared folder.
+"""LMCache, with one server on each host and their disk tier in the shared directory.
 
-Its servers can also read from each other, but only from memory. With a working set beyond memory, the shared folder finds more.
+Its servers can also read from each other, but only from memory. With a working set beyond memory, the shared directory finds
+more.
 
 Source: `docs/source/mp` of github.com/LMCache/LMCache, the pages on deployment, serde and the HTTP API.
 """
@@ -26,7 +27,7 @@ DEFAULT_WATERMARK = 0.8
 
 @dataclass(frozen=True)
 class ServerPorts:
-    """The ports of a server, which it keeps over a restart."""
+    """A server's ports, which it keeps across a restart."""
 
     engines: int = field(default_factory=free_port)
     http: int = field(default_factory=free_port)
@@ -47,7 +48,7 @@ class LmcacheStore(Store):
         self._key_file.write_bytes(os.urandom(32))
         self._deployments: set[Deployment] = set()
         """The deployments that have a quota."""
-        # The processes of the clients end after those of all hosts.
+        # The clients' processes are terminated after all hosts' processes.
         site.clients.processes.callback(remove_shared_caches, kept=list_shared_caches())
 
     def start_host(self, host: Host) -> None:

@@ -77,7 +77,7 @@ class MooncakeStore(Store):
             self._start_etcd()
         for host in self._master_hosts:
             self._start_master(host)
-        # A node ends if no master serves.
+        # A node exits if no master is serving.
         self.site.hosts[0].processes.wait_until(MASTER, self._search_leader)
         for host in self.site.hosts:
             self._start_node(host)
@@ -216,5 +216,5 @@ class MooncakeStore(Store):
 
 
 def format_flags(settings: dict[str, Any]) -> list[str]:
-    """Returns the arguments of one of Mooncake's programs."""
+    """Formats settings as arguments for a Mooncake binary."""
     return ["--logtostderr", *(f"--{name}={value}" for name, value in settings.items())]

@@ -1,4 +1,4 @@
-//! Hearth as a measured transport: the Rust client and a `hearthd`.
+//! Hearth as a measured transport: the Rust client and a `hearthd` process.
 
 use std::ops::Range;
 

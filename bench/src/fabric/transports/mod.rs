@@ -1,4 +1,4 @@
-//! Interface of all compared systems, and the test blocks that they share.
+//! The common interface for the compared systems, and the test blocks that they share.
 
 pub(super) mod hearth;
 pub(super) mod limits;

@@ -45,9 +45,9 @@ fn open_stream(socket: TcpStream, mut tls: Option<Connection>) -> std::io::Resul
     })
 }
 
-/// Runs the peer process: prints its port, and then serves one connection after the other until it is killed.
+/// Runs the peer process: prints its port, and then serves connections one at a time until it is killed.
 ///
-/// A request is a byte count, encoded as a little-endian `u64`. The peer answers by sending that many bytes. If the count
+/// A request is a byte count, encoded as a little-endian `u64`. The peer responds by sending that many bytes. If the count
 /// has [`RECEIVE_FLAG`] set, the peer receives that many bytes instead, and acknowledges them with one byte.
 pub(crate) fn serve(args: &TcpPeerArgs) -> anyhow::Result<()> {
     let mut memory: Vec<u8> = (0..args.working_set_bytes).map(|i| i as u8).collect();
@@ -105,7 +105,7 @@ pub(crate) struct TcpPeerConnection {
 }
 
 impl TcpPeer {
-    /// Starts this program again as the peer, and waits until the peer has printed its port.
+    /// Starts this binary again as the peer, and waits until the peer has printed its port.
     pub(crate) fn start(working_set_bytes: usize, tls_dir: Option<&Path>) -> anyhow::Result<Self> {
         let tls = tls_dir.map(Tls::read).transpose()?;
         let mut child = Command::new(std::env::current_exe()?)
@@ -159,7 +159,7 @@ impl TcpPeerConnection {
 
 impl Drop for TcpPeer {
     fn drop(&mut self) {
-        // Errors are ignored: the process may have ended already.
+        // Errors are ignored: the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,7 +1,7 @@
 //! `router-index`: lookups and updates of the router's prefix index, on one thread.
 //!
-//! A set of blocks for each worker defines the correct answers. The rates leave out what the
-//! router does around the index: decoding events, and hashing tokens.
+//! A set of blocks for each worker defines the correct results. The rates leave out what the router does around the index:
+//! decoding events, and hashing tokens.
 
 mod workload;
 
@@ -18,7 +18,7 @@ use crate::measure::{Stopwatch, percentile};
 use crate::{ReportArgs, Verdict};
 
 const INDEX_SEED: [u64; 2] = [0x243f_6a88_85a3_08d3, 0x1319_8a2e_0370_7344];
-/// Number of queries that are compared with the correct answers.
+/// Number of queries that are compared with the correct results.
 const CHECKED_QUERIES: usize = 400;
 /// Goal for the median time of a lookup.
 const P50_GOAL_US: f64 = 1.0;
@@ -29,14 +29,13 @@ pub(crate) struct IndexArgs {
     report: ReportArgs,
 }
 
-/// Runs the benchmark. Returns `Failed` if an answer was wrong or, with `--check`, a goal was missed.
+/// Runs the benchmark. Returns `Failed` if a result was wrong or, with `--check`, a goal was missed.
 pub(crate) async fn run(args: IndexArgs) -> anyhow::Result<Verdict> {
     // The computation takes seconds. On a thread of the runtime it would delay the handling of signals.
     tokio::task::spawn_blocking(move || measure_fleets(&args)).await?
 }
 
-/// Measures the updates and lookups of an index for a small and for a large fleet, verifies its answers, and reports the
-/// figures.
+/// Measures index updates and lookups for a small and a large fleet, verifies the lookups, and reports the results.
 fn measure_fleets(args: &IndexArgs) -> anyhow::Result<Verdict> {
     let queries = if args.report.quick { 2_000 } else { 20_000 };
     // Numbers of workers, each with the number of sessions per worker.
@@ -59,8 +58,8 @@ fn measure_fleets(args: &IndexArgs) -> anyhow::Result<Verdict> {
     args.report.conclude(figures, wrong_answers, None)
 }
 
-/// Returns the figures of one fleet: the blocks added per processor second, and the rates and latencies of lookups.
-/// `fill_cpu_s` is the processor time for all events of `workload`, and `latencies_us` has an entry for each query.
+/// Returns one fleet's results: the blocks added per processor second, and the rates and latencies of lookups. `fill_cpu_s`
+/// is the processor time for all events of `workload`, and `latencies_us` has an entry for each query.
 fn fleet_figures(workload: &IndexWorkload, fill_cpu_s: f64, latencies_us: &[f64]) -> [Figure; 5] {
     let added_blocks: usize = workload.events.iter().map(|event| event.hashes.len()).sum();
     let queried_blocks: usize = workload.queries.iter().map(Vec::len).sum();
@@ -106,8 +105,8 @@ fn time_lookups(index: &PrefixIndex, workload: &IndexWorkload) -> Vec<f64> {
     latencies_us
 }
 
-/// Compares the index's answers to the first [`CHECKED_QUERIES`] queries with a plain set of blocks for each worker.
-/// Returns the number of queries whose prefix length is wrong for any worker.
+/// Compares the index's results for the first [`CHECKED_QUERIES`] queries with a plain set of blocks for each worker. Returns
+/// the number of queries whose prefix length is wrong for any worker.
 fn count_wrong(index: &PrefixIndex, workload: &IndexWorkload) -> u64 {
     let mut blocks_by_worker = vec![HashSet::<u64>::new(); usize::from(workload.workers)];
     for event in &workload.events {

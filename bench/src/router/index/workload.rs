@@ -1,4 +1,4 @@
-//! Generated events of engines and queries of routers. A block is a random hash.
+//! Generated engine events and router queries. A block is a random hash.
 
 use std::ops::Range;
 
@@ -26,7 +26,7 @@ pub(super) struct IndexWorkload {
 /// A worker has stored consecutive blocks.
 pub(super) struct StoredEvent {
     pub(super) worker: u16,
-    /// The block before the first one, unless that begins its chain.
+    /// The block before the first one, unless the first one starts its chain.
     pub(super) parent: Option<u64>,
     pub(super) hashes: Vec<u64>,
 }

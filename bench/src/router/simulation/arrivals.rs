@@ -21,8 +21,8 @@ pub(super) struct Job {
     tip: BlockNumber,
     pub(super) input_tokens: u32,
     pub(super) output_tokens: u32,
-    /// With open arrivals, the time from the start of the workload until the request is sent. With closed arrivals, the
-    /// time from the previous answer of its session.
+    /// With open arrivals, the time from the start of the workload until the request is sent. With closed arrivals, the time
+    /// from its session's previous response.
     pub(super) after_ns: u64,
 }
 
@@ -31,7 +31,7 @@ pub(super) struct Job {
 pub(super) enum ArrivalModel {
     /// At the recorded times, divided by `speed`.
     Open { speed: f64 },
-    /// After the previous answer and a think time, with at most `sessions` concurrent sessions.
+    /// After the previous response and a think time, with at most `sessions` concurrent sessions.
     Closed { sessions: usize },
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Arrivals {
     pub(super) sessions: Vec<Range<u32>>,
     /// Number of requests that exceed the memory of a worker. They are omitted.
     pub(super) skipped_requests: usize,
-    /// The answers during which the fleet is measured, by their number. Sessions stop soon after the last one.
+    /// The responses during which the fleet is measured, by number. Sessions stop soon after the last one.
     pub(super) measured_answers: Range<usize>,
-    /// The requests that were answered before the start, and whose prompts are in the store.
+    /// The requests that completed before the start, and whose prompts are in the store.
     pub(super) earlier_jobs: Vec<Job>,
     /// The previous block of each block in its chain, indexed by block number.
     parents: Vec<BlockNumber>,
@@ -66,17 +66,17 @@ pub(super) struct ArrivalOptions {
     pub(super) think_time_max_s: f64,
     /// Share of sessions that are tagged.
     pub(super) tagged_share: f64,
-    /// Maximum number of tokens in prompt and answer, which is the capacity of a worker.
+    /// Maximum number of tokens in prompt and output, which is the capacity of a worker.
     pub(super) tokens_max: u64,
     pub(super) seed: u64,
 }
 
 impl Arrivals {
-    /// Converts the sessions of `workload` into the jobs of a simulation, and tags a random share of the sessions as
-    /// urgent. If all sessions have recorded starts, the jobs arrive at their recorded times. Otherwise, each job follows
-    /// the previous answer of its session.
+    /// Converts the sessions of `workload` into the jobs of a simulation, and tags a random share of the sessions as urgent.
+    /// If all sessions have recorded starts, the jobs arrive at their recorded times. Otherwise, each job follows its
+    /// session's previous response.
     ///
-    /// Fails if none of the requests fits into the memory of a worker.
+    /// Fails if none of the requests fits into a worker's memory.
     pub(super) fn new(workload: &Workload, options: ArrivalOptions) -> anyhow::Result<Self> {
         let is_open = workload.sessions.iter().all(|session| session.start.is_some());
         let arrival_model = if is_open {
@@ -183,7 +183,7 @@ impl Arrivals {
         let ArrivalModel::Closed { sessions: concurrent_sessions } = self.arrival_model else { return self };
         let original = self.clone();
         let copies_for_answers = 2 * measured_answers.end / self.jobs.len();
-        // Long sessions stay unfinished, so the short ones alone may have to supply the answers.
+        // Long sessions stay unfinished, so the short ones alone may have to supply the responses.
         let spare_copies = (3 * concurrent_sessions).div_ceil(self.sessions.len());
         for copy_number in 1..=(copies_for_answers + spare_copies) as u64 {
             self.append_copy(&original, copy_number);

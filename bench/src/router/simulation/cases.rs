@@ -1,5 +1,5 @@
-//! Cases of the simulation: a workload on a fleet without a store, with a store, under memory pressure,
-//! and with a cache for a fixed share of its blocks.
+//! Simulation cases: a workload on a fleet without a store, with a store, under memory pressure, and with a cache for a fixed
+//! share of its blocks.
 
 use hearth_workload::sessions::Workload;
 
@@ -10,7 +10,7 @@ use super::routers::RouterKind;
 use super::summary::{RouterResult, TimeQuantiles, ideal_ttft_s, infinite_hit_percent};
 use crate::measure::workloads::LIMITED_CACHE_PERCENT;
 
-/// Capacity of the host memory of a worker under memory pressure, in tokens.
+/// A worker's host memory capacity under memory pressure, in tokens.
 const PRESSED_HOST_TOKENS: u64 = 500_000;
 
 /// Options that apply to all cases.

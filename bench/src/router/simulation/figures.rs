@@ -1,4 +1,4 @@
-//! Figures of the report, and the assumptions of the simulation.
+//! The report's results, and the simulation's assumptions.
 
 use hearth_workload::{Figure, Goal};
 
@@ -104,7 +104,8 @@ const PRESSURE_VALUES: [ComparedValue; 4] = [
 ];
 
 impl ComparedValue {
-    /// Returns a figure of `case` that compares this value in the result `ours` with the same value in the result `peer`.
+    /// Returns a report entry for `case` that compares this value in the result `ours` with the same value in the result
+    /// `peer`.
     fn figure(
         &self,
         case: &SimulationCase,
@@ -117,8 +118,8 @@ impl ComparedValue {
     }
 }
 
-/// Returns the figures for the cases of one workload, which must be in the order that `compare` gives them. Of the cases
-/// with and without a store, only those of the first load have figures. The others appear only in the report's details.
+/// Returns the report entries for one workload's cases, which must be in the order that `compare` gives them. Among the cases
+/// with and without a store, only those at the first load get entries. The others appear only in the report's details.
 pub(super) fn case_figures(cases: &[SimulationCase], workers: usize) -> Vec<Figure> {
     let mut figures = Vec::new();
     for (index, case) in cases.iter().enumerate() {
@@ -140,13 +141,13 @@ pub(super) fn case_figures(cases: &[SimulationCase], workers: usize) -> Vec<Figu
     figures
 }
 
-/// Returns whether the goals for latencies apply to `case`. They are defined for [`GOAL_WORKERS`] workers, and for
-/// sessions that wait for each answer instead of following recorded times.
+/// Returns whether the latency goals apply to `case`. They are defined for [`GOAL_WORKERS`] workers, and for sessions that
+/// wait for each response instead of following recorded times.
 fn has_goals(case: &SimulationCase, workers: usize) -> bool {
     case.load.ends_with("concurrent sessions") && workers == GOAL_WORKERS
 }
 
-/// Returns the figures that compare Hearth with each other router in all [`ROUTER_VALUES`], and one that compares its
+/// Returns the report entries that compare Hearth with each other router in all [`ROUTER_VALUES`], and one that compares its
 /// median time to the first token with the ideal.
 fn comparison_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
     let Some(ours) = case.result_of(RouterKind::Hearth) else { return Vec::new() };
@@ -170,14 +171,14 @@ fn comparison_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
     figures
 }
 
-/// Returns the hit rate of Hearth, compared with that of an infinite cache.
+/// Returns Hearth's hit rate, compared with an infinite cache's.
 fn hit_figure(case: &SimulationCase) -> Option<Figure> {
     let ours = case.result_of(RouterKind::Hearth)?;
     let figure = Figure::new(format!("{}: cached prompt tokens", case.name()), "%", ours.hit_percent);
     Some(figure.with_peer("infinite cache", case.infinite_hit_percent))
 }
 
-/// Returns the figures of a case under memory pressure. They compare Hearth with priorities to three routers without
+/// Returns the report entries for a case under memory pressure. They compare Hearth with priorities to three routers without
 /// them, in all [`PRESSURE_VALUES`].
 fn pressure_figures(case: &SimulationCase, workers: usize) -> Vec<Figure> {
     let Some(ours) = case.prioritized_result_of(RouterKind::Hearth) else { return Vec::new() };

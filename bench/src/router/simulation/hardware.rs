@@ -4,10 +4,9 @@ use hearth_router::placement::{DecodeSpeed, PrefillCurve, PrefillWork, RangeErro
 
 /// A worker with its connections and memory. All workers of a fleet are equal.
 ///
-/// The defaults represent a dense model with eight billion parameters and an 8-bit KV cache on a GPU with 80
-/// GB: the cache takes 64 KiB per token, and 54 GB are available beside the weights. Prefills take a third to
-/// a half longer than the prior of the router, as on real hardware, and the time of each step varies by about
-/// a tenth.
+/// The defaults represent a dense model with eight billion parameters and an 8-bit KV cache on a GPU with 80 GB: the cache
+/// takes 64 KiB per token, and 54 GB are available beside the weights. Prefills take a third to a half longer than the
+/// router's prior, as on real hardware, and the time of each step varies by about a tenth.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Hardware {
     /// The terms of a prefill's time, in seconds: a fixed part, a part for each new token, and a part for each pair of
@@ -22,7 +21,7 @@ pub(super) struct Hardware {
     pub(super) chunk_tokens: u32,
     /// Maximum number of sequences that are loaded, computed or decoded at the same time.
     pub(super) sequences_max: usize,
-    /// Size of the KV cache of one token.
+    /// KV cache size per token.
     pub(super) token_bytes: u64,
     /// Capacity of the GPU memory in tokens.
     pub(super) gpu_tokens: u64,

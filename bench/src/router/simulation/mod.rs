@@ -1,13 +1,13 @@
-//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin, least requests,
-//! sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
+//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin, least requests, sticky
+//! sessions, prefix overlap, and SMG's and Dynamo's rules.
 //!
 //! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real queue, index,
 //! placement, models and reservations. Engines, connections and the store are models with documented
 //! parameters ([`hardware`]). All routers get the same requests on the same fleet. Independent of the router,
 //! engines load stored blocks if this is faster than computing them.
 //!
-//! Simplifications: routers receive events immediately, writes use no bandwidth, answers leave no blocks for
-//! later prompts because traces do not record them, and nothing fails.
+//! Simplifications: routers receive events immediately, writes use no bandwidth, responses leave no blocks for later prompts
+//! because traces do not record them, and nothing fails.
 
 mod arrivals;
 mod cases;
@@ -61,7 +61,7 @@ pub(crate) struct SimulationArgs {
     /// Factor for the speed of traces that record when sessions start.
     #[arg(long, default_value_t = 1.0, value_name = "X")]
     speed: f64,
-    /// Maximum number of seconds between an answer and the next request of a session.
+    /// Maximum seconds between a response and the session's next request.
     #[arg(long, default_value_t = 600.0, value_name = "SECONDS")]
     think_time_max_s: f64,
     /// Share of sessions that are tagged as urgent.
@@ -137,8 +137,8 @@ fn run_cases(args: &SimulationArgs, options: &CaseOptions) -> anyhow::Result<Ver
     args.report.conclude(figures, wrong, Some(detail))
 }
 
-/// Runs all cases of one workload, and returns them in the order that the figures expect: the first load without and with
-/// a store, memory pressure, the other loads, and the limited cache. With `--pressed-tokens`, runs only memory pressure.
+/// Runs all cases of one workload, and returns them in the order that the report expects: the first load without and with a
+/// store, memory pressure, the other loads, and the limited cache. With `--pressed-tokens`, runs only memory pressure.
 fn compare(
     args: &SimulationArgs,
     options: &CaseOptions,

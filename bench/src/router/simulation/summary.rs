@@ -1,4 +1,4 @@
-//! Summary of one run of the simulation.
+//! Summary of one simulation run.
 
 use hearth_router::placement::PrefillWork;
 

@@ -14,11 +14,11 @@ use super::summary::RouterResult;
 
 /// Concurrent sessions, relative to those whose average prompts fill the small store.
 const LOADS: [f64; 5] = [0.5, 1.0, 1.5, 2.0, 4.0];
-/// Tokens of the small store for each worker: about 100 GB of memory.
+/// The small store's capacity per worker, in tokens: about 100 GB of memory.
 const SMALL_STORE_TOKENS: u64 = 1_500_000;
-/// Answers of each worker before the measurement, in which its GPU memory fills.
+/// Responses per worker before the measurement, during which its GPU memory fills.
 const WARM_UP_ANSWERS: usize = 125;
-/// Measured answers of each worker. They take one to several simulated hours.
+/// Measured responses per worker. They take one to several simulated hours.
 const MEASURED_ANSWERS: usize = 875;
 /// Goal for the throughput at the highest load, relative to the peak.
 const OVERLOAD_GOAL: f64 = 0.9;
@@ -48,8 +48,8 @@ struct SweptStore<'a> {
 }
 
 impl RateSweep {
-    /// Measures `workload` at all [`LOADS`], and adds the figures and the panels of the chart. All routers have the same
-    /// store: a small one in memory, and then one on NVMe that keeps all sessions.
+    /// Measures `workload` at all [`LOADS`], and adds the results and the chart panels. All routers have the same store: a
+    /// small one in memory, and then one on NVMe that keeps all sessions.
     ///
     /// Fails if the workload has recorded times, because its load cannot be varied.
     pub(super) fn add(&mut self, options: &CaseOptions, workload: &Workload) -> anyhow::Result<()> {
@@ -170,7 +170,7 @@ impl RateSweep {
         Ok(result)
     }
 
-    /// Adds the figures that compare Hearth at one load with itself without the queue, and with the `peers`.
+    /// Adds the results that compare Hearth at one load with itself without the queue, and with the `peers`.
     fn compare_routers(
         &mut self,
         name: &str,
@@ -193,7 +193,7 @@ impl RateSweep {
         self.figures.extend([p99, longest]);
     }
 
-    /// Adds the figures that compare the times of urgent requests with and without priorities.
+    /// Adds the results that compare the times of urgent requests with and without priorities.
     fn compare_priorities(&mut self, name: &str, prioritized: &RouterResult, ours: &RouterResult) {
         let p50 = Figure::new(format!("{name}: urgent p50"), "s", prioritized.tagged_ttft_s.p50)
             .with_peer("without priorities", ours.tagged_ttft_s.p50)

@@ -3,8 +3,7 @@
 //! A *case* is one operation with one block size and one *depth*, which is the number of transfers in flight. The *slab* is
 //! the file in which the store keeps its blocks.
 //!
-//! *Gets*: fio reads the slab of the store while the store is idle. Unlike the store, it verifies no
-//! checksums.
+//! *Gets*: fio reads the store's slab while the store is idle. Unlike the store, it verifies no checksums.
 //!
 //! *Puts*: fio writes to a file of the same size. Like the slab, it is preallocated and already written,
 //! because a full cache only overwrites. A put is acknowledged when it is durable. With `depth` puts in
@@ -12,11 +11,10 @@
 //! acknowledge these writes earlier. Without a limit on the puts in flight, as in a prefill, the limit is fio
 //! with a single sync at the end.
 //!
-//! *Sizes*: fio transfers complete records, as the store does, and all its bytes count. For the store, only
-//! the payload counts. The footer is therefore a cost of the store: for blocks of 64 KiB, one of 17 sectors.
+//! *Sizes*: fio transfers complete records, as the store does, and all its bytes count. For the store, only the payload
+//! counts. The footer is therefore store overhead: for blocks of 64 KiB, one of 17 sectors.
 //!
-//! *Processor time*: for Hearth, that of the whole process; for fio, that of its one thread, as fio reports
-//! it.
+//! *CPU time*: for Hearth, the whole process; for fio, its single thread, as fio reports it.
 
 pub(super) mod fio;
 
@@ -97,7 +95,7 @@ pub(crate) struct DeviceResults {
     pub(crate) wrong: u64,
 }
 
-/// Measures gets and durable puts for each block size and depth of `plan`, in turns with `fio` if it is installed. Each
+/// Measures gets and durable puts for each block size and depth of `plan`, alternating with `fio` if it is installed. Each
 /// block size has its own store, which is deleted afterwards.
 pub(crate) async fn measure(plan: &DevicePlan, fio: Option<&Fio>) -> anyhow::Result<DeviceResults> {
     let mut results = DeviceResults::default();
@@ -340,7 +338,7 @@ impl DeviceBench<'_> {
         Ok(())
     }
 
-    /// Runs all rounds of durable puts with `depth` puts in flight, in turns with `fio_job`. Returns the case with the
+    /// Runs all rounds of durable puts with `depth` puts in flight, alternating with `fio_job`. Returns the case with the
     /// samples of both systems.
     async fn measure_put_case(
         &mut self,
@@ -412,8 +410,8 @@ impl DeviceBench<'_> {
     }
 }
 
-/// Returns the order in which Hearth and fio run, each once per round. The system that begins a round alternates, so that
-/// a change of the disk's speed favours neither.
+/// Returns the order in which Hearth and fio run, each once per round. The system that starts a round alternates, so that a
+/// change of the disk's speed favours neither.
 fn turns(rounds: usize) -> Vec<DeviceSide> {
     let mut turns = Vec::new();
     for round in 0..rounds {

@@ -68,7 +68,7 @@ impl AppliedLog {
         (from..).map_while(move |index| self.entry(group, index).map(|entry| (index, entry)))
     }
 
-    /// Returns the index of the last entry of a group that any node has applied.
+    /// Returns the highest log index that any node has applied in a group.
     pub(super) fn last_index(&self, group: GroupId) -> u64 {
         let mut group_entries = self.entries.range((group, 0)..=(group, u64::MAX));
         group_entries.next_back().map_or(0, |(_, entry)| entry.applied.index)

@@ -1,4 +1,4 @@
-//! Linearizable reads: the result contains every write that was acknowledged before the read began (INV-LINEAR).
+//! Linearizable reads: the result contains every write that was acknowledged before the read started (INV-LINEAR).
 //!
 //! The result is the state after an entry that a node has applied and that is not older than those writes. A read with a
 //! minimum index reflects at least that entry.

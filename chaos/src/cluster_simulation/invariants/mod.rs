@@ -33,7 +33,7 @@ use crate::world::machine::Machine;
 /// The groups of a simulated cluster.
 pub(crate) const GROUPS: [GroupId; 2] = [GroupId::CONTROL, GroupId::DIRECTORY];
 
-/// The state of a running node at the time of a check.
+/// A running node's state at check time.
 pub(crate) struct NodeView {
     pub(crate) machine: Arc<Machine>,
     pub(crate) cluster: Cluster,

@@ -1,7 +1,7 @@
 //! Recovery without intervention after the last fault (INV-RECOVER).
 //!
-//! All nodes are registered and each group has one leader, every directory node applies new writes, every node
-//! answers linearizable reads, and the directory lists exactly the blocks that each node stores.
+//! All nodes are registered and each group has one leader, every directory node applies new writes, every node serves
+//! linearizable reads, and the directory lists exactly the blocks that each node stores.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::world::block_source::{BLOCKS, block, tier_bit};
 pub(super) struct Recovery {
     /// The last acknowledged report of each reporter when the faults ended.
     reports_before: BTreeMap<u64, u64>,
-    /// The number of linearizable reads that each machine had answered when the faults ended.
+    /// The number of linearizable reads that each machine had served when the faults ended.
     reads_before: BTreeMap<usize, u64>,
     problem: String,
 }
@@ -89,7 +89,7 @@ impl Recovery {
         Ok(())
     }
 
-    /// Checks that every machine has answered a linearizable read since the faults ended.
+    /// Checks that every machine has served a linearizable read since the faults ended.
     fn check_new_reads(&self, world: &World, clients: &Clients) -> Result<(), String> {
         let reads = clients.ledger().linearizable_reads.clone();
         for machine in &world.machines {

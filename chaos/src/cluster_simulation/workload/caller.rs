@@ -16,7 +16,7 @@ use crate::world::network::connect;
 use crate::world::services::DEADLINE;
 use crate::world::{FIRST_CLUSTER_BYTE, world};
 
-/// Timeout of a call, and interval and timeout of the keep-alive pings that detect a broken connection.
+/// Timeout for a call, and the interval and timeout for the keep-alive pings that detect a broken connection.
 const CALL_TIMEOUT: Duration = Duration::from_millis(400);
 const _: () = assert!(
     DEADLINE.as_millis() < CALL_TIMEOUT.as_millis(),
@@ -73,9 +73,9 @@ impl Caller {
         world().rng().index(self.nodes.len())
     }
 
-    /// Proposes a command to one node after the other, mostly following their hints at the leader, until a node
-    /// acknowledges it. Returns the index and outcome of its log entry. The command may be committed more than once,
-    /// because an attempt without an answer is repeated.
+    /// Proposes a command to successive nodes, mostly following their leader hints, until a node acknowledges it. Returns the
+    /// index and outcome of its log entry. The command may be committed more than once, because an attempt without a response
+    /// is retried.
     pub(super) async fn propose(&mut self, group: GroupId, command: &v1::Command) -> CommittedCommand {
         loop {
             let request = Request::new(v1::ProposeCommandRequest {

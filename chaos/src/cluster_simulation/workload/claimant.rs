@@ -58,7 +58,7 @@ struct Worker {
 }
 
 impl Worker {
-    /// Claims a block through the service of a random node, and records the answer as an acknowledged write. Returns the
+    /// Claims a block through a random node's service, and records the response as an acknowledged write. Returns the
     /// outcome, or `None` if the call fails.
     async fn claim_via_service(&mut self, id: &BlockId, ttl_ms: u64) -> Option<Kind> {
         let keys = vec![key_to_wire(id.key)];
@@ -131,7 +131,7 @@ impl Worker {
         self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(body)).await
     }
 
-    /// Asks a random node to wait until the claim on a block ends. The answer is only added to the trace.
+    /// Asks a random node to wait until the claim on a block ends. The response is only added to the trace.
     async fn watch(&mut self, id: &BlockId) {
         let request = Request::new(v1::WatchClaimRequest { key: key_to_wire(id.key), wait_ms: 0 });
         let node = self.caller.choose_node();

@@ -69,7 +69,7 @@ pub(crate) struct Ledger {
     pub(crate) last_reports: BTreeMap<u64, u64>,
     /// The latest log index of each group that any client has received.
     pub(crate) latest_indexes: LogIndexes,
-    /// Linearizable reads that each machine has answered.
+    /// Linearizable reads that each machine has served.
     pub(crate) linearizable_reads: BTreeMap<usize, u64>,
     pub(crate) counts: WorkloadCounts,
 }
@@ -88,7 +88,7 @@ impl Clients {
         std::mem::take(&mut self.ledger().acknowledged)
     }
 
-    /// Returns the reads that were answered since the last call.
+    /// Returns the reads that were served since the last call.
     pub(crate) fn take_reads(&self) -> Vec<ReadRecord> {
         std::mem::take(&mut self.ledger().reads)
     }
@@ -159,7 +159,7 @@ impl Clients {
         ledger.pins.push(pin);
     }
 
-    /// Traces and counts an answered read, and keeps it for the next check of the invariants.
+    /// Traces and counts a completed read, and keeps it for the next invariant check.
     fn record_read(&self, read: ReadRecord) {
         world().record_event(&format!("{} answers {read:?}", world().machines[read.machine].name));
         let mut ledger = self.ledger();

@@ -90,7 +90,7 @@ impl Pinner {
         }
     }
 
-    /// Asks a random node once to remove a pin. The answer is ignored, because the checks take the outcome from the log.
+    /// Asks a random node once to remove a pin. The response is ignored, because the checks take the outcome from the log.
     async fn unpin_via_service(&mut self, pin_id: Bytes) {
         let request = Request::new(v1::UnpinBlocksRequest { pin_id });
         let node = self.caller.choose_node();

@@ -12,7 +12,7 @@ use crate::world::world;
 /// The result of a read, and the freshness that was required.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadRecord {
-    /// Index of the machine that answered.
+    /// Index of the machine that responded.
     pub(crate) machine: usize,
     pub(crate) freshness: ReadFreshness,
     pub(crate) result: ReadResult,
@@ -25,7 +25,7 @@ pub(crate) enum ReadFreshness {
     Any,
     /// At least this index of the directory's log.
     AtLeast(u64),
-    /// At least the log indexes that were acknowledged before the read began.
+    /// At least the log indexes that were acknowledged before the read started.
     Linearizable(LogIndexes),
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn run(clients: Clients) {
 async fn read_once(clients: &Clients, caller: &mut Caller) -> Option<ReadRecord> {
     let machine = caller.choose_node();
     let kind_percentile = world().rng().below(100);
-    // Copy the indexes before the call, because a read must reflect only what was acknowledged before it began.
+    // Copy the indexes before the call, because a read must reflect only what was acknowledged before it started.
     let acknowledged = clients.ledger().latest_indexes.clone();
 
     match kind_percentile {
@@ -85,7 +85,7 @@ async fn read_once(clients: &Clients, caller: &mut Caller) -> Option<ReadRecord>
     }
 }
 
-/// Looks up all blocks on a node. Returns the log index that the answer reflects, or `None` if the lookup fails.
+/// Looks up all blocks on a node. Returns the log index that the response reflects, or `None` if the lookup fails.
 async fn look_up(caller: &mut Caller, machine: usize, fresh: Option<Fresh>) -> Option<ReadResult> {
     let keys = (0..BLOCKS).map(|number| key_to_wire(block(number).key)).collect();
     let freshness = fresh.map(|kind| v1::Freshness { kind: Some(kind) });

@@ -1,4 +1,4 @@
-//! Clients that send block reports in the name of nodes that do not exist.
+//! Clients that send block reports on behalf of nodes that do not exist.
 //!
 //! The outcome of each report shows whether the previous one was applied exactly once.
 
@@ -30,8 +30,8 @@ pub(crate) fn marker_block(reporter: u64, sequence: u64) -> BlockId {
     block(1_000_000 * (reporter + 1) + sequence)
 }
 
-/// Sends the reports of one node in order until the simulation ends. In between, it sometimes repeats an old report or
-/// sends one too early, as a network can, or begins a new incarnation.
+/// Sends the reports of one node in order until the simulation ends. In between, it sometimes repeats an old report or sends
+/// one too early, as a network can, or starts a new incarnation.
 pub(super) async fn run(clients: Clients, number: u64) {
     let mut reporter = Reporter { clients, caller: Caller::new(), number, incarnation: 1 };
     for sequence in 1.. {
@@ -98,7 +98,7 @@ impl Reporter {
         }
     }
 
-    /// Begins a new incarnation with a report that resets the node's blocks, and then sends a late report of the previous
+    /// Starts a new incarnation with a report that resets the node's blocks, and then sends a late report of the previous
     /// incarnation. Reports a violation unless the directory refuses the late report.
     async fn restart(&mut self, last_sequence: u64) {
         let late_report = self.build_report(last_sequence + 1);

@@ -1,4 +1,4 @@
-//! The simulated store of a node: block ids without payloads. A crash removes those in memory; those on disk remain.
+//! A node's simulated store: block ids without payloads. A crash removes those in memory; those on disk remain.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;

@@ -1,5 +1,5 @@
-//! Deadlines of calls: every call returns or is cancelled by its deadline, despite faults of leaders, links and clocks
-//! (INV-DEADLINE in docs/internals/invariants.md).
+//! Call deadlines: every call returns or is cancelled by its deadline, despite leader, link and clock faults (INV-DEADLINE in
+//! docs/internals/invariants.md).
 
 use std::time::{Duration, Instant};
 

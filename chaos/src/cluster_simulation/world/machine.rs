@@ -1,4 +1,4 @@
-//! A simulated machine: its data folder, which survives crashes, and the node that runs on it.
+//! A simulated machine: its data directory, which survives crashes, and the node that runs on it.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -32,14 +32,14 @@ const LIMITS: Limits =
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of one attempt to remove a node.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a failed attempt to remove a node. A refusal returns at once, and must not be repeated in a busy loop.
+/// Pause after a failed attempt to remove a node. A refusal returns immediately, and must not be repeated in a busy loop.
 const REMOVAL_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Interval and timeout of the server's keep-alive pings, as in [`hearth_cluster::grpc_server`].
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// Number of blocks that a burst changes at once. It overflows the store's queue of unreported changes.
+/// Number of blocks that a burst changes together. It overflows the store's queue of unreported changes.
 const BURST_BLOCKS: u64 = 10;
 
-/// The flags of a node, and the time of its first start.
+/// A node's flags, and its first start time.
 #[derive(Debug)]
 pub(crate) struct StartPlan {
     /// The machines in `--join`.
@@ -52,7 +52,7 @@ pub(crate) struct StartPlan {
     pub(crate) uuid_rank: u8,
 }
 
-/// A machine with its data folder.
+/// A machine with its data directory.
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) index: usize,
@@ -64,7 +64,7 @@ pub(crate) struct Machine {
     pub(crate) store: Arc<SimulatedStore>,
     /// How far the machine's clock is ahead.
     pub(crate) clock_ahead_ms: AtomicU64,
-    /// Folder of the snapshots, which are real files. Writing and syncing one is atomic in the simulation.
+    /// Directory for the snapshots, which are real files. Writing and syncing one is atomic in the simulation.
     dir: PathBuf,
     /// The node that an operator wants to remove through this one.
     removal: watch::Sender<Option<NodeId>>,
@@ -82,15 +82,15 @@ struct MachineState {
     /// The value of `--remove-down-after-s` at the next start, in milliseconds.
     remove_down_after_ms: u64,
     identity: FolderIdentity,
-    /// An older copy of the data folder.
+    /// An older copy of the data directory.
     backup: Option<Backup>,
-    /// Number of data folders that the machine has had.
+    /// Number of data directories that the machine has had.
     folder_count: u8,
     port: u16,
     boot_count: u8,
     /// The running node, if there is one.
     cluster: Option<Cluster>,
-    /// Whether the node has stopped because its data folder is outdated or damaged, and still needs a new identity.
+    /// Whether the node has stopped because its data directory is outdated or damaged, and still needs a new identity.
     has_left: bool,
     /// Whether the running node is ready to end after a request to stop.
     has_handed_over: bool,
@@ -108,7 +108,7 @@ struct FolderIdentity {
     /// Whether the node has formed the cluster and not finished that.
     is_forming: bool,
     start_count: u64,
-    /// Whether the folder lacks votes and entries that the node has acknowledged.
+    /// Whether the data directory is missing votes and entries that the node has acknowledged.
     is_restored: bool,
 }
 
@@ -126,7 +126,7 @@ pub(crate) struct Boot {
     number: u8,
 }
 
-/// A copy of a data folder.
+/// A copy of a data directory.
 #[derive(Debug)]
 struct Backup {
     identity: FolderIdentity,
@@ -135,7 +135,7 @@ struct Backup {
 }
 
 impl Machine {
-    /// Creates a machine that stores its snapshots in its own subfolder of `folder`.
+    /// Creates a machine that stores its snapshots in its own subdirectory of `folder`.
     pub(crate) fn new(index: usize, plan: StartPlan, folder: &Path) -> Self {
         let name = format!("n{}", index + 1);
         let state = MachineState {
@@ -188,7 +188,7 @@ impl Machine {
         self.state.lock().identity.member.map(|member| member.node_id)
     }
 
-    /// Whether the node's votes on this disk are valid. They are not if the data folder was restored from an older copy.
+    /// Whether the node's votes on this disk are valid. They are not if the data directory was restored from an older copy.
     pub(crate) fn may_vote(&self) -> bool {
         !self.state.lock().identity.is_restored
     }
@@ -203,12 +203,12 @@ impl Machine {
         Boot { machine: self.index, number: self.boot_number() }
     }
 
-    /// Returns how often a node has started with the current data folder, according to that folder.
+    /// Returns how often a node has started with the current data directory, as recorded in that directory.
     pub(crate) fn start_count(&self) -> u64 {
         self.state.lock().identity.start_count
     }
 
-    /// Returns the number of data folders until now, which identifies the logs on the disk.
+    /// Returns the number of data directories so far, which identifies the logs on the disk.
     pub(crate) fn folder_number(&self) -> u8 {
         self.state.lock().folder_count
     }
@@ -255,7 +255,7 @@ impl Machine {
         node_name.clone_into(&mut state.node_name);
     }
 
-    /// Asks the running node to remove `node` by force, and returns at once. A task of the node retries until the cluster
+    /// Asks the running node to remove `node` by force, and returns immediately. A task on the node retries until the cluster
     /// allows the removal.
     pub(crate) fn request_removal(&self, node: NodeId) {
         self.removal.send_replace(Some(node));
@@ -266,7 +266,7 @@ impl Machine {
         self.state.lock().remove_down_after_ms = duration_ms;
     }
 
-    /// Lets the running node hand over its votes, and returns at once. The caller ends the node after
+    /// Lets the running node hand over its votes, and returns immediately. The caller terminates the node after
     /// [`Self::has_handed_over`].
     pub(crate) fn request_stop(&self) {
         self.stop_request.notify_one();
@@ -281,7 +281,7 @@ impl Machine {
         self.state.lock().port += 1;
     }
 
-    /// Copies the data folder of the stopped machine for [`Self::restore_backup`]. The copy replaces any earlier one.
+    /// Copies the stopped machine's data directory for [`Self::restore_backup`]. The copy replaces any earlier one.
     pub(crate) fn back_up(&self) {
         let mut state = self.state.lock();
         let dir = self.dir.with_extension("backup");
@@ -289,9 +289,9 @@ impl Machine {
         state.backup = Some(Backup { identity: state.identity.clone(), disk: self.disk.copy(), dir });
     }
 
-    /// Replaces the data folder of the stopped machine by the copy from [`Self::back_up`], and returns whether it has done
+    /// Replaces the stopped machine's data directory with the copy from [`Self::back_up`], and returns whether it has done
     /// so. The copy must be of the same node, and the node must have started since, because the cluster could not recognise
-    /// the folder as outdated otherwise. The copy is used up in either case.
+    /// the directory as outdated otherwise. The copy is used up in either case.
     pub(crate) fn restore_backup(&self) -> bool {
         let mut state = self.state.lock();
         let Some(backup) = state.backup.take() else { return false };
@@ -308,13 +308,13 @@ impl Machine {
         true
     }
 
-    /// Empties the data folder of the stopped machine, with its blocks.
+    /// Empties the stopped machine's data directory, including its blocks.
     pub(crate) fn lose_disk(&self) {
         self.leave_cluster();
         self.store.clear();
     }
 
-    /// Whether the node has stopped because its data folder is outdated or damaged. The result is true until
+    /// Whether the node has stopped because its data directory is outdated or damaged. The result is true until
     /// [`Self::leave_cluster`] gives the node a new identity.
     pub(crate) fn has_left(&self) -> bool {
         self.state.lock().has_left
@@ -329,7 +329,7 @@ impl Machine {
         // The flag requests a new identity, which the node now has.
         state.has_left = false;
         self.disk.replace(&SimDisk::new());
-        // The folder does not exist before the first start.
+        // The directory does not exist before the first start.
         let _ = std::fs::remove_dir_all(&self.dir);
     }
 
@@ -354,7 +354,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Joins or forms a cluster if the data folder names none, and then runs the node with its server and a store whose
+    /// Joins or forms a cluster if the data directory names none, and then runs the node with its server and a store whose
     /// blocks change at random. Returns only with the error that has stopped the node.
     async fn run(&self) -> anyhow::Result<()> {
         let saved_member = self.state.lock().identity.member;
@@ -443,14 +443,14 @@ impl Machine {
         Ok(())
     }
 
-    /// Writes the start count to the data folder. Returns whether it is durable, which it always is in the simulation.
+    /// Writes the start count to the data directory. Returns whether it is durable, which it always is in the simulation.
     fn save_start_count(&self, start_count: u64) -> bool {
         self.state.lock().identity.start_count = start_count;
         true
     }
 
-    /// Joins the cluster through the seeds, or decides to form it, and saves the membership in the data folder. Meanwhile
-    /// the node answers the other nodes that are looking for a cluster.
+    /// Joins the cluster through the seeds, or decides to form it, and saves the membership in the data directory. Meanwhile
+    /// the node responds to the other nodes that are looking for a cluster.
     async fn find_cluster(&self) -> anyhow::Result<Membership> {
         let node_uuid = self.state.lock().identity.node_uuid;
         let request = JoinRequest {
@@ -526,8 +526,8 @@ impl Machine {
 }
 
 impl FolderIdentity {
-    /// Returns the identity in an empty data folder. Its uuid is different for each machine and each of its folders, and
-    /// sorts by `uuid_rank`.
+    /// Returns the identity in an empty data directory. Its uuid is different for each machine and each of its data
+    /// directories, and sorts by `uuid_rank`.
     fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {
         let mut node_uuid = [machine as u8 + 1; 16];
         node_uuid[0] = uuid_rank;
@@ -543,14 +543,14 @@ impl FolderIdentity {
     }
 }
 
-/// Whether a node has stopped because its data folder is outdated or damaged, so that it has to join as a new node.
+/// Whether a node has stopped because its data directory is outdated or damaged, so that it has to join as a new node.
 fn requires_new_identity(error: &anyhow::Error) -> bool {
     let is_refused_at_join = matches!(error.downcast_ref(), Some(JoinError::OldFolder { .. }));
     let is_refused_as_member = error.downcast_ref().is_some_and(MemberError::allows_new_identity);
     is_refused_at_join || is_refused_as_member
 }
 
-/// Replaces the folder `to` by a copy of `from`. If `from` does not exist, only removes `to`.
+/// Replaces the directory `to` with a copy of `from`. If `from` does not exist, only removes `to`.
 fn replace_dir(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
     if from.exists() {

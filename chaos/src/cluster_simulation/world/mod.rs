@@ -1,4 +1,4 @@
-//! The simulated environment of the nodes: network, disks, clocks and random numbers, and the shared event trace.
+//! The nodes' simulated environment: network, disks, clocks and random numbers, and the shared event trace.
 
 pub(crate) mod block_source;
 mod deadline;
@@ -25,7 +25,7 @@ use self::network::{CallFault, connect};
 use self::rng::Rng;
 use self::trace::Trace;
 
-/// Every byte of the id and of the epoch of the first cluster. Each later cluster has the next number.
+/// The value of every byte in the first cluster's id and epoch. Each later cluster uses the next number.
 pub(crate) const FIRST_CLUSTER_BYTE: u8 = 0xc5;
 
 static WORLD: OnceLock<World> = OnceLock::new();
@@ -201,7 +201,7 @@ pub(crate) fn world() -> &'static World {
     WORLD.get().expect("the world is installed before any host starts")
 }
 
-/// Returns the disk of the machine with this data folder.
+/// Returns the disk of the machine with this data directory.
 fn disk(dir: &Path) -> Option<SimDisk> {
     let machine = world().machines.iter().find(|machine| machine.dir() == dir)?;
     Some(machine.disk.clone())

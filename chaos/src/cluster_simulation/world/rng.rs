@@ -1,4 +1,4 @@
-//! The random number generator for all choices of the simulation.
+//! The random number generator for all simulation choices.
 
 /// SplitMix64.
 ///

@@ -1,4 +1,4 @@
-//! The gRPC services of a simulated node: those of `hearthd` that need only metadata.
+//! A simulated node's gRPC services: the `hearthd` services that need only metadata.
 //!
 //! They behave like the services in `server/node/src/grpc`, but without a store.
 
@@ -55,7 +55,7 @@ impl NodeServices {
         }
     }
 
-    /// Starts to measure the call `name`. Returns a guard, which the caller keeps until it answers and which reports a
+    /// Starts to measure the call `name`. Returns a guard, which the caller keeps until it responds and which reports a
     /// violation if that is too late, and the deadline to pass to the cluster.
     fn begin_call(&self, name: &'static str) -> (DeadlineGuard, Instant) {
         let guard = DeadlineGuard::new(self.cluster.node_id(), name, DEADLINE);

@@ -1,4 +1,4 @@
-//! The event trace of a run: printed lines, and a digest that shows whether two runs are identical.
+//! A run's event trace: printed lines, and a digest that shows whether two runs are identical.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

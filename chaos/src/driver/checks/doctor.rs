@@ -1,4 +1,4 @@
-//! The check of `hearth doctor`: while a fault lasts, it must name the node and the cause.
+//! The `hearth doctor` check: while a fault lasts, the doctor must name the node and the cause.
 
 use std::time::Instant;
 

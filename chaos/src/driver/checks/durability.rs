@@ -1,5 +1,5 @@
-//! The check of blocks: tasks put and get blocks with known bytes, and record every durable acknowledgement. At the end,
-//! each of these blocks must be readable (INV-ACK), unless a fault has destroyed the disk of its node.
+//! The durability check: tasks put and get blocks with known bytes, and record every durable acknowledgement. At the end,
+//! each of these blocks must be readable (INV-ACK), unless a fault has destroyed its node's disk.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -41,7 +41,7 @@ pub(super) struct DurabilityChecker {
     load: Arc<BlockWorkload>,
     tasks: WorkloadTasks,
     has_halted_node: bool,
-    /// The position and the former id of a node that gets an old copy of its folder, until the recovery.
+    /// The position and the former id of a node that gets an old copy of its data directory, until the recovery.
     restored_node: Option<(usize, NodeId)>,
 }
 
@@ -195,8 +195,8 @@ impl Checker for DurabilityChecker {
     }
 
     async fn after_recovery(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
-        // A restored node acknowledges blocks under its former id until it learns that its folder is old. It keeps them under
-        // its new id, which is the one that a later fault of its disk names.
+        // A restored node acknowledges blocks under its former id until it learns that its data directory is outdated. It
+        // keeps them under its new id, which is the one that a later fault of its disk names.
         if let Some((position, former_id)) = self.restored_node.take() {
             let id = NodeId(cluster.processes.node_id(position).await?);
             self.load.transfer_acks(former_id, id);

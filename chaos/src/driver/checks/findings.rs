@@ -1,4 +1,4 @@
-//! Results of the puts and gets of a workload: counts, and descriptions of violations.
+//! A workload's put and get results: counts, and descriptions of violations.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl Findings {
         reasons.any(|reason| matches!(*reason, "unreachable" | "deadline" | "unknown"))
     }
 
-    /// Returns the described violations, and the counts as figures.
+    /// Returns the described violations, and the counts as metrics.
     pub(super) fn to_report(&self) -> CheckReport {
         let mut figures = vec![
             Figure::new("violations", "", self.violation_count as f64),

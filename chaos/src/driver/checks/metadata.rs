@@ -1,4 +1,4 @@
-//! The check of what operators create: after every recovery, each node has all namespaces, a pin and a registered engine.
+//! The metadata check: after every recovery, each node has all namespaces, a pin and a registered engine.
 
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ impl MetadataChecker {
     }
 }
 
-/// Whether the router of a node answers with a list that contains [`ENGINE`].
+/// Whether a node's router returns a list that contains [`ENGINE`].
 async fn lists_engine(node: &NodeProcess) -> bool {
     let workers = http_get_from(node.host, node.http_port, "/workers", TIMEOUT).await;
     workers.is_ok_and(|(_status, body)| body.contains("kept"))

@@ -1,4 +1,4 @@
-//! The checks. Each has a workload with blocks and ids of its own, so that any of them can run together.
+//! The checks. Each has a workload with its own blocks and ids, so that any of them can run together.
 
 mod doctor;
 mod durability;
@@ -20,8 +20,8 @@ use self::moves::MovesChecker;
 use super::checker::Checker;
 use super::cluster::FaultCluster;
 
-/// A promise that a run verifies. The driver calls the checks in this order: the first one measures times from the start
-/// of a fault, and the last one may wait for seconds.
+/// A guarantee that a run verifies. The driver calls the checks in this order: the first one measures times from the start of
+/// a fault, and the last one may wait for seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Check {
     /// No acknowledged report, claim or pin is lost. Measures the time without writes after the loss of a leader.

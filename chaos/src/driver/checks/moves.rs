@@ -1,4 +1,4 @@
-//! The check of moves: the first node receives more durable blocks than it holds, and moves them to a cold node.
+//! The block move check: the first node receives more durable blocks than it holds, and moves them to a cold node.
 //!
 //! The cold node can hold all blocks that leave the first one. Only the first node may therefore evict them, while it
 //! reaches no target, and it counts those evictions. Any further lost block is a violation, and so is a lost pinned one.
@@ -123,8 +123,8 @@ impl MovesChecker {
         })
     }
 
-    /// Returns the number of blocks that the current and all earlier processes of the first node have evicted from its
-    /// disk. Retries for up to [`TIMEOUT`] while the node does not answer.
+    /// Returns the number of blocks that the current and all earlier processes of the first node have evicted from its disk.
+    /// Retries for up to [`TIMEOUT`] while the node does not respond.
     async fn count_evictions(&self, cluster: &FaultCluster) -> anyhow::Result<u64> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -300,7 +300,7 @@ impl MovesWorkload {
     }
 }
 
-/// Returns the status of the client's local node, or `None` if that node does not answer.
+/// Returns the status of the client's local node, or `None` if that node does not respond.
 async fn local_status(client: &Client) -> Option<v1::ReadStatusResponse> {
     let local_address = &client.config().seeds[0];
     let answer = tokio::time::timeout(READ_TIMEOUT, client.admin().status(local_address)).await.ok()?;

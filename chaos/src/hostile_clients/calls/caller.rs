@@ -1,4 +1,4 @@
-//! A connection that sends requests to the gRPC port or the HTTP port, and classifies their answers.
+//! A connection that sends requests to the gRPC port or the HTTP port, and classifies their responses.
 
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl HostileCaller {
         CallOutcome::NotReached
     }
 
-    /// Sends a request, and waits for the start of its answer. Returns `None` if the connection fails.
+    /// Sends a request, and waits for the start of its response. Returns `None` if the connection fails.
     async fn send(&mut self, request: Request<Full<Bytes>>) -> Option<CallOutcome> {
         if self.sender.as_ref().is_none_or(SendRequest::is_closed) {
             let stream = TokioIo::new(self.address.connect().await?);
@@ -62,7 +62,7 @@ impl HostileCaller {
         }
         let mut response = self.sender.as_mut()?.send_request(request).await.ok()?;
 
-        // A gRPC error is in the headers, unless the call has begun to stream its answer.
+        // A gRPC error is in the headers, unless the call has started to stream its response.
         let grpc_code = Status::from_header_map(response.headers()).map(|status| status.code());
         let outcome = match (response.status(), grpc_code) {
             (StatusCode::FORBIDDEN | StatusCode::METHOD_NOT_ALLOWED, _) => CallOutcome::NotReached,
@@ -72,7 +72,7 @@ impl HostileCaller {
             (status, None | Some(Code::Ok)) if status.is_success() => CallOutcome::Accepted,
             _ => CallOutcome::Refused,
         };
-        // A server closes a connection on which many answers are cancelled.
+        // A server closes a connection on which many responses are cancelled.
         while let Some(Ok(_frame)) = response.frame().await {}
         Some(outcome)
     }

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::hostile_clients::connection::{ListenerAddress, hello};
 
 const PAYLOAD: &[u8] = b"hostile";
-/// Longest wait for an answer. Some frames have none.
+/// Timeout for a response. Some frames have none.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(20);
 /// Distance between two changed positions. No number of more than four bytes starts in between.
 const FIELD_STEP_BYTES: usize = 4;
@@ -94,7 +94,7 @@ fn with_ones(frame: &[u8], offset: usize, width: usize) -> Vec<u8> {
     changed
 }
 
-/// Sends a frame after the handshake, and waits briefly for its answer. Returns `None` if the node refuses the connection.
+/// Sends a frame after the handshake, and waits briefly for its response. Returns `None` if the node refuses the connection.
 async fn send(address: &ListenerAddress, frame: &[u8]) -> Option<()> {
     let mut stream = address.connect().await?;
     let mut answer = [0; 1_024];

@@ -1,11 +1,10 @@
-//! Extreme values and floods for every call in the table of permissions, from every role, beside normal traffic (INV-BOUND).
+//! Extreme values and floods for every call in the permission table, from every role, alongside normal traffic (INV-BOUND).
 //!
-//! The calls come from the table, and the fields of gRPC requests from the protobuf sources, so a new call or field is
-//! attacked without a change here. The bodies of HTTP requests are listed in `requests.rs`, and the frames of the block
-//! port in `frames.rs`.
+//! The calls come from the table, and the gRPC request fields from the protobuf sources, so a new call or field is attacked
+//! without a change here. HTTP request bodies are listed in `requests.rs`, and the block port's frames in `frames.rs`.
 //!
-//! The attacker lacks the epoch of the cluster, so the calls of Raft refuse its messages at their first check. The tests of
-//! `hearth-cluster` forge such messages.
+//! The attacker does not have the cluster epoch, so the Raft calls reject its messages at their first check. The
+//! `hearth-cluster` tests forge such messages.
 
 mod caller;
 mod frames;
@@ -53,7 +52,7 @@ const CONNECTIONS: usize = 8;
 /// Pause between two normal operations. Each of them transfers megabytes.
 const OPERATION_PAUSE: Duration = Duration::from_millis(200);
 
-/// The answers to the attacks on all calls, and the normal traffic beside them.
+/// The responses to the attacks on all calls, and the concurrent normal traffic.
 #[derive(Debug, Clone)]
 pub struct CallAttackResult {
     /// One entry for each call and role.
@@ -64,7 +63,7 @@ pub struct CallAttackResult {
     pub failed: u64,
 }
 
-/// The answers to the requests of one role to one call.
+/// The responses to one role's requests to one call.
 #[derive(Debug, Clone)]
 pub struct FloodResult {
     /// The path of the call.
@@ -75,7 +74,7 @@ pub struct FloodResult {
     pub is_allowed: bool,
     /// Requests that were sent.
     pub requests: usize,
-    /// Requests that the handler of the call has answered, also with an error.
+    /// Requests to which the call's handler responded, including with an error.
     pub reached: usize,
     /// Requests that have succeeded.
     pub accepted: usize,
@@ -89,7 +88,7 @@ pub struct FloodResult {
 /// # Errors
 /// The node does not start, panics, returns wrong bytes, or does not serve its clients after the attacks.
 pub fn run(flood_requests: usize) -> LocalBoxFuture<'static, anyhow::Result<CallAttackResult>> {
-    // Boxed, so that the future is compiled here once, and not again in each program that awaits it.
+    // Boxed, so that the future is compiled here once, and not again in each binary that awaits it.
     Box::pin(attack_node(flood_requests))
 }
 
@@ -225,7 +224,7 @@ impl RoleAttacker {
         Ok(attacker)
     }
 
-    /// Sends `count` of the `requests` in turn, on all connections at once. The first request is the plausible one. It
+    /// Sends `count` of the `requests` in turn, on all connections concurrently. The first request is the plausible one. It
     /// also precedes and follows the flood, so that the extreme values and the later calls meet the state that it creates.
     async fn flood(&mut self, call: &str, requests: &[Value], count: usize) -> Vec<CallOutcome> {
         let callers = if request_type(call).is_some() { &mut self.grpc } else { &mut self.http };

@@ -1,7 +1,7 @@
 //! Linearizability checker: searches for an order of all operations that explains every reply and respects real time.
 //!
-//! Each key is checked separately, because linearizability is local. Only the tokens of claims are compared across
-//! keys: no two claims of a group may have the same token.
+//! Each key is checked separately, because linearizability is local. Only claim tokens are compared across keys: no two
+//! claims in a group may have the same token.
 //!
 //! *Source*: Wing and Gong, "Testing and Verifying Concurrent Objects", 1993; Lowe, "Testing for Linearizability", 2017
 //! (the cache of searched states); Herlihy and Wing, "Linearizability", 1990 (locality).
@@ -299,7 +299,7 @@ impl<'a> Order<'a> {
     }
 
     /// Returns the indexes of the operations that real time allows to be next in the order. An unplaced operation qualifies
-    /// unless another unplaced one ended before it began.
+    /// unless another unplaced one ended before it started.
     fn candidates(&self) -> Vec<usize> {
         let mut candidates = Vec::new();
         let mut first_end_ns = u64::MAX;

@@ -1,6 +1,6 @@
 //! Sequential model of an object: its possible states after one operation at a time.
 //!
-//! There are two kinds of objects. An object of the control group is a pin. An object of the directory has two parts:
+//! There are two kinds of objects. A control group object is a pin. A directory object has two parts:
 //!
 //! - A reporter, whose blocks encode the number of its last report, so that a read reveals that number.
 //! - One block, which every second report adds. Clients claim it while it is absent.

@@ -1,8 +1,8 @@
-//! Bounds of the replicated time and of an expiry, derived from the start and end times of operations.
+//! Bounds on the replicated time and on an expiry, derived from operations' start and end times.
 //!
-//! Clients do not see the timestamp of an operation, only that it lies between the start and the end of the operation.
-//! This bounds every granted expiry, which in turn bounds the times of later operations. The bounds are stored as the
-//! smallest and largest possible values, so that different orders with equal bounds are one state for the search.
+//! Clients do not see an operation's timestamp, only that it lies between the operation's start and end. This bounds every
+//! granted expiry, which in turn bounds the times of later operations. The bounds are stored as the smallest and largest
+//! possible values, so that different orders with equal bounds are one state for the search.
 
 /// The range of replicated time, in milliseconds, that contains the timestamp of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -86,16 +86,16 @@ pub(crate) struct ChainArgs {
     /// Served name of the model.
     #[arg(long, value_name = "NAME")]
     model: String,
-    /// Routing group of registered workers: `tenant_id` of their registration. For a namespace, see --namespace.
+    /// Routing group: the `tenant_id` that workers registered with. For a namespace, see --namespace.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     tenant: String,
     /// LoRA adapter. Default: none.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     lora: String,
-    /// Number of tokens in a block. Default: that of the model's workers, if they agree.
+    /// Tokens per block. Default: the block size of the model's workers, if they agree.
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "TOKENS")]
     block_size: u32,
-    /// Salt of the model's block hashes: `additional_salt` of the registration.
+    /// Salt for the model's block hashes: the `additional_salt` that workers registered with.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     additional_salt: String,
     #[command(flatten)]
@@ -121,7 +121,7 @@ pub(crate) struct ChainArgs {
     prefix_hashes: Vec<CommaList<PrefixHash>>,
 }
 
-/// The blocks of a prompt, by exactly one kind of name.
+/// A prompt's blocks, identified in exactly one way.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 struct PromptArgs {

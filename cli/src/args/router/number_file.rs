@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 
 use crate::exit::BadRequest;
 
-/// The content of a file or of standard input.
+/// Text read from a file or from standard input.
 pub(super) struct InputText {
     /// Name of the source, for messages.
     pub(super) name: String,

@@ -1,4 +1,4 @@
-//! The certificate authority of a cluster, and the contents of the certificates that it signs.
+//! The cluster's certificate authority, and the contents of the certificates that it signs.
 
 use std::path::Path;
 
@@ -14,9 +14,9 @@ use x509_parser::prelude::X509Certificate;
 use super::CertsError;
 use super::files::{self, AUTHORITY_FILE, AUTHORITY_KEY_FILE, CertificateFile};
 
-/// A certificate is valid from this long before it was signed, so that a host whose clock is behind accepts it at once.
+/// Certificates are backdated by this long, so that a host whose clock is behind accepts them immediately.
 const CLOCK_SKEW_MAX: Duration = Duration::hours(1);
-/// Beginning of an authority's name. A random id follows, so the issuer of a certificate identifies its authority.
+/// Authority name prefix. A random id follows, so a certificate's issuer identifies its authority.
 const NAME_PREFIX: &str = "hearth-ca-";
 
 /// An authority that has not expired, with its key.
@@ -31,7 +31,7 @@ pub(super) struct Authority {
 pub(super) struct SignedCertificate {
     pub(super) pem: String,
     pub(super) expires_at: OffsetDateTime,
-    /// Whether the certificate ends earlier than requested, because its authority does.
+    /// Whether the certificate expires earlier than requested, because its authority does.
     pub(super) is_shortened: bool,
 }
 

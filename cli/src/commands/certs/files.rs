@@ -1,4 +1,4 @@
-//! The files of keys and certificates. Each is written under a temporary name and then renamed, so no reader sees a part.
+//! Key and certificate files. Each is written under a temporary name and then renamed, so readers never see a partial file.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -79,8 +79,8 @@ pub(super) fn write_certificates(path: &Path, pem: &str) -> Result<(), CertsErro
     })
 }
 
-/// Creates a folder whose files appear together. `fill` writes them to the folder that it is given. Fails if `path` is
-/// a folder with files, because `rename(2)` replaces only an empty one.
+/// Creates a directory whose files appear atomically. `fill` writes them to the directory that it is given. Fails if `path`
+/// is a non-empty directory, because `rename(2)` replaces only an empty one.
 pub(super) fn write_folder(
     path: &Path,
     fill: impl FnOnce(&Path) -> Result<(), CertsError>,
@@ -94,7 +94,7 @@ pub(super) fn write_folder(
     })
 }
 
-/// Creates the parent folder of `path`, lets `write` add `path` to it, and makes that change durable.
+/// Creates the parent directory of `path`, lets `write` add `path` to it, and makes that change durable.
 fn write_at(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> Result<(), CertsError> {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     fs::create_dir_all(parent)

@@ -1,7 +1,7 @@
-//! `hearth certs`: the authority of a cluster, and the folders with the certificates of its nodes and clients.
+//! `hearth certs`: the cluster's certificate authority, and the certificate directories for its nodes and clients.
 //!
-//! No command replaces a key. A new folder appears with all of its files, and each later change replaces a single file of
-//! certificates. So a process that reloads a folder always finds a key that matches its certificate.
+//! No command replaces a key. A new directory appears with all its files, and each later change replaces a single certificate
+//! file. A process that reloads a directory therefore always finds a key that matches its certificate.
 
 mod authority;
 mod error;
@@ -41,7 +41,7 @@ pub(crate) fn certs(format: OutputFormat, command: CertsCommand) -> anyhow::Resu
     Ok(ExitStatus::Done)
 }
 
-/// Creates a folder with a new key, its certificate and the certificate of the authority.
+/// Creates a directory with a new key, its certificate and the authority's certificate.
 fn issue(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     let authority = Authority::read(&args.authority)?;
     let folder = args.folder();
@@ -60,7 +60,7 @@ fn issue(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     Ok(certificate)
 }
 
-/// Replaces the certificate in a folder by a new one for the same key, owner and role.
+/// Replaces the certificate in a directory with a new one for the same key, owner and role.
 fn renew(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     let authority = Authority::read(&args.authority)?;
     let folder = args.folder();
@@ -68,13 +68,13 @@ fn renew(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     let path = folder.join(CERTIFICATE_FILE);
     let previous = CertificateFile::read(&path)?;
 
-    // The role comes from the command line, because the owner of the folder could have forged the previous certificate.
+    // The role comes from the command line, because the directory's owner could have forged the previous certificate.
     let previous_role = CertificateRole::from_certificate(&previous.first_der().into())
         .map_err(|_| CertsError::invalid_file(&path, "has no valid role"))?;
     if previous_role != args.role {
         return Err(CertsError::OtherRole { folder, found: previous_role.uri(), wanted: args.role.uri() });
     }
-    // If this folder does not trust the authority, its peers probably do not either, and would refuse the certificate.
+    // If this directory does not trust the authority, its peers probably do not either, and would refuse the certificate.
     if !authority.is_in(&CertificateFile::read(&folder.join(AUTHORITY_FILE))?) {
         return Err(CertsError::UntrustedAuthority(folder));
     }
@@ -85,8 +85,8 @@ fn renew(args: &CertificateArgs) -> Result<SignedCertificate, CertsError> {
     Ok(certificate)
 }
 
-/// Replaces `ca.crt` in each of the `folders` by the certificates of the `authorities`. Changes nothing if that would
-/// leave a folder with a certificate that is no longer trusted.
+/// Replaces `ca.crt` in each of the `folders` with the certificates of the `authorities`. Changes nothing if that would leave
+/// a directory with an untrusted certificate.
 fn trust(authorities: &[PathBuf], folders: &[PathBuf]) -> Result<(), CertsError> {
     let mut pem = String::new();
     let mut names = Vec::new();

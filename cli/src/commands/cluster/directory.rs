@@ -15,7 +15,7 @@ use crate::args::{DirectoryCommand, OutputFormat, ResizeArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Interval at which the progress of a resize is polled. The command ends up to this time after the resize.
+/// Polling interval for resize progress. The command exits up to this long after the resize completes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Shows the directory, after changing its nodes if the command is `resize`.
@@ -31,8 +31,8 @@ pub(crate) async fn directory(
     Ok(ExitStatus::Done)
 }
 
-/// Prints the directory nodes and their Raft groups. Then fails if no directory node answers, because the printed
-/// state may be outdated in that case.
+/// Prints the directory nodes and their Raft groups. Then fails if no directory node responds, because the printed state may
+/// be outdated in that case.
 async fn show(client: &Client, format: OutputFormat) -> anyhow::Result<()> {
     let directory = client.admin().directory().await?;
     let answers = join_all(directory.nodes.iter().map(|node| client.admin().node_status(node))).await;
@@ -81,9 +81,9 @@ async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Resul
             Ok(_) if has_begun => {
                 bail!("another command has replaced this change; see `hearth directory show`")
             }
-            // The answering node may not know of the change yet.
+            // The responding node may not have seen the change yet.
             Ok(_) => {}
-            // A node that does not answer is no reason to stop waiting, because the leader continues the change.
+            // Keep waiting if a node does not respond, because the leader continues the change.
             Err(error) => error_note = format!(" ({error})"),
         }
 
@@ -122,11 +122,10 @@ fn print_group_table(statuses: &[v1::ReadStatusResponse]) {
     output::print_table(&header, views_by_group.values().filter_map(|views| group_cells(views)));
 }
 
-/// Returns the table row of a Raft group from the `views` that the directory nodes have reported of it; `None` without
-/// any view.
+/// Builds a Raft group's table row from the `views` that the directory nodes reported; `None` without any view.
 ///
-/// The row shows the view with the highest term and applied index, and how far the slowest node lags behind it. The view
-/// of a node on which the group has stopped is used only if there is no other.
+/// The row shows the view with the highest term and applied index, and how far the slowest node lags behind it. A view from a
+/// node on which the group has stopped is used only if there is no other.
 fn group_cells(views: &[&v1::GroupStatus]) -> Option<Vec<String>> {
     let latest = views.iter().max_by_key(|view| (view.stopped.is_empty(), view.term, view.applied_index))?;
     let lowest_applied_index = views.iter().map(|view| view.applied_index).min()?;

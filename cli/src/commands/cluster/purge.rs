@@ -17,12 +17,12 @@ use crate::args::{OutputFormat, PurgeArgs, PurgeWaitArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Interval at which the progress of a purge is polled. The command ends up to this time after the purge.
+/// Polling interval for purge progress. The command exits up to this long after the purge completes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of pending nodes that are asked for their progress at a time.
 const CONCURRENT_CALLS_MAX: usize = 64;
-/// How long the command follows the erasure without `--wait-for-zeros`. A small erasure ends in this time, and a large one
-/// has usually measured its cost.
+/// How long the command follows the erasure without `--wait-for-zeros`. A small erasure completes in this time, and a large
+/// one has usually measured its cost.
 const ERASURE_WAIT: Duration = Duration::from_secs(5);
 
 /// The purges that a report is about.
@@ -56,7 +56,7 @@ struct PendingNode {
     progress: String,
 }
 
-/// An engine whose own caches may still have revoked blocks.
+/// An engine whose prefix caches may still hold revoked blocks.
 #[derive(Serialize)]
 struct EngineToEmpty {
     name: String,
@@ -64,7 +64,7 @@ struct EngineToEmpty {
     namespace: String,
 }
 
-/// Runs `hearth purge`: makes all nodes erase the blocks of a model or a layout, and waits for the running nodes. With
+/// Runs `hearth purge`: makes all nodes erase a model's or a layout's blocks, and waits for the running nodes. With
 /// `--status`, only shows the state of earlier purges.
 pub(crate) async fn purge(
     client: &Client,
@@ -322,7 +322,7 @@ async fn print_state(
     Ok(())
 }
 
-/// Returns the engines that must be emptied; `None` if the router does not answer, which a purge does not need.
+/// Returns the engines whose caches must be reset; `None` if the router does not respond. A purge does not need the router.
 async fn find_engines_to_empty(client: &Client, state: &PurgeState) -> Option<Vec<EngineToEmpty>> {
     let mut engines = Vec::new();
     if state.purges.iter().any(|purge| purge.model.is_some()) {
@@ -360,6 +360,6 @@ fn print_engines(engines: Option<Vec<EngineToEmpty>>) {
 }
 
 fn purge_json(purge: &v1::Purge) -> serde_json::Value {
-    // The id of a purge is the replicated time of its start.
+    // The purge id is its replicated start time.
     json!({ "subject": purge.subject, "started_at_ms": purge.id, "blocks": purge.blocks, "zeroed_bytes": purge.zeroed_bytes })
 }

@@ -1,4 +1,4 @@
-//! `recover`: continues a cluster after the loss of its majority, on a node that does not run.
+//! `recover`: restores a cluster that has lost its majority, from a stopped node.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,8 +13,8 @@ use crate::args::{OutputFormat, RecoverArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Runs `hearth recover` on the data folder of a stopped node, so that a cluster that has lost its majority continues
-/// with this node alone. Prints what the cluster loses by that. The recovery happens only with `--yes`.
+/// Runs `hearth recover` on a stopped node's data directory, so that a cluster that has lost its majority continues with this
+/// node alone. Prints what the cluster would lose. Recovers only with `--yes`.
 pub(crate) async fn recover(
     format: OutputFormat,
     args: RecoverArgs,
@@ -46,8 +46,8 @@ pub(crate) async fn recover(
     Ok(ExitStatus::Done)
 }
 
-/// Checks that this process runs as the owner of the data folder. hearthd could not open the files that another user,
-/// such as root, creates there.
+/// Checks that this process runs as the data directory's owner. hearthd could not open the files that another user, such as
+/// root, creates there.
 fn check_owner(data_dir: &Path) -> Result<(), BadRequest> {
     let identity_file = data_dir.join("identity.json");
     let path = identity_file.display();
@@ -82,8 +82,7 @@ fn losses_json(survivor: &Survivor) -> serde_json::Value {
     })
 }
 
-/// Prints what a recovery loses: the other nodes, recent changes of the metadata, and the blocks of nodes that do not
-/// answer.
+/// Prints what a recovery loses: the other nodes, recent metadata changes, and the blocks on unresponsive nodes.
 fn print_losses(survivor: &Survivor) -> anyhow::Result<()> {
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as u64;
     let age_seconds = now_ms.saturating_sub(survivor.last_change_ms()) / 1_000;

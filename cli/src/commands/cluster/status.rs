@@ -1,5 +1,5 @@
-//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of the namespaces and of every node,
-//! and the findings of the nodes. A tenant sees its own models, usage and findings, and the states of the nodes.
+//! `status`: prompt tokens per model, cache-wide metrics, usage per namespace and node, and node findings. A tenant sees its
+//! own models, usage and findings, and the node states.
 //!
 //! [`ClusterStatus`] has the numbers, which the console shows too. This module collects its input and prints it.
 
@@ -19,14 +19,14 @@ use crate::args::OutputFormat;
 use crate::exit::ExitStatus;
 use crate::output;
 
-/// Number of namespaces, and of models, that the tables show. JSON has all of them.
+/// Maximum namespaces and models that each table shows. JSON output lists them all.
 const ROWS_MAX: usize = 20;
 
 /// Width of the output. Longer texts and cells continue on the next line.
 const COLUMNS_MAX: u16 = 100;
 
-/// Runs `hearth status`: asks all nodes for their status, and prints the figures of the models, the cache and the nodes,
-/// followed by the findings. The exit status is "failed" if a member of the cluster does not answer.
+/// Runs `hearth status`: queries all nodes, and prints the model, cache and node metrics, followed by the findings. The exit
+/// status is "failed" if a cluster member does not respond.
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.admin().nodes().await?;
     let (nodes, models, namespaces) = tokio::join!(
@@ -83,8 +83,8 @@ async fn ask_nodes(client: &Client, nodes: Vec<v1::Node>) -> Vec<NodeStatus> {
     statuses
 }
 
-/// Prints the table of models: how many prompt tokens came from the engines' own caches, were loaded from Hearth, or were
-/// computed. A second table has the causes of the computed ones. With several models, a last row has the sums.
+/// Prints the model table: how many prompt tokens hit the engines' prefix caches, were loaded from Hearth, or were computed.
+/// A second table shows why tokens were computed. With several models, a last row has the totals.
 fn print_models(status: &ClusterStatus) {
     let Some(models) = status.models.value().filter(|models| !models.is_empty()) else {
         return print_field(
@@ -187,7 +187,7 @@ fn format_engines(model: &ModelStatus) -> String {
     if parts.is_empty() { "0".into() } else { parts.join(", ") }
 }
 
-/// Formats a number of tokens with its share of all tokens.
+/// Formats a token count with its share of the total.
 fn format_token_share(count: u64, total: u64) -> String {
     format!("{} ({})", format_count(count), format_share(count, total))
 }
@@ -217,7 +217,7 @@ fn percent(share: f64) -> String {
     format!("{:.1}%", (1_000.0 * share).round() / 10.0)
 }
 
-/// Prints the figures of the whole cache, one in each line.
+/// Prints the cache-wide metrics, one per line.
 fn print_cache(status: &ClusterStatus) {
     let Some(cache) = status.cache.value() else {
         return print_field("capacity", &status.cache.describe(|_| String::new()));

@@ -1,4 +1,4 @@
-//! The usage of the cache by each namespace, for `status` and `namespace list`.
+//! Cache usage per namespace, for `status` and `namespace list`.
 
 use futures::{StreamExt, stream};
 use hearth_client::{Client, ClientConfig};
@@ -43,7 +43,7 @@ impl ClusterUsage {
     }
 }
 
-/// Returns the header and the rows of a table of usage, with the columns that the client may read.
+/// Returns the usage table's header and rows, with the columns that the client may read.
 pub(crate) fn usage_table<'a>(
     client: &Client,
     namespaces: impl Iterator<Item = &'a NamespaceTotals>,

@@ -1,4 +1,4 @@
-//! The certificates in a folder of this host.
+//! Checks for a certificate directory on this host.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -15,19 +15,19 @@ use super::finding::Finding;
 const RENEW: &str =
     "run `hearth certs renew` or your own issuer, and replace the changed files; no restart is needed";
 
-/// The program that uses a certificate.
+/// The binary that uses a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CertificateUser {
     /// `hearthd`, which needs the role and the name of a node.
     Node,
-    /// This program, for which any role is valid.
+    /// The `hearth` CLI, for which any role is valid.
     Client,
-    /// `hearthd` or this program, which both read `HEARTH_TLS_DIR`. An operator's certificate is meant for this program.
+    /// `hearthd` or the CLI, which both read `HEARTH_TLS_DIR`. An operator certificate is meant for the CLI.
     NodeOrOperator,
 }
 
 impl CertificateUser {
-    /// Returns the user of the folder `dir`, which the settings of the node name.
+    /// Returns the user of the directory `dir`, which the node's settings name.
     pub(super) fn of_setting(dir: &Path) -> Self {
         let is_from_environment = std::env::var_os("HEARTH_TLS_DIR")
             .is_some_and(|value| hearth_text::path::expand(value.into()).is_ok_and(|path| path == dir));
@@ -51,7 +51,7 @@ struct Certificate {
 }
 
 impl CertificateFacts {
-    /// Reads the certificates in the folder `dir`. A problem with the files is stored for the finding.
+    /// Reads the certificates in `dir`. Any problem with the files is kept for the finding.
     pub(super) fn read(dir: PathBuf) -> Self {
         let certificate = read_certificate(&dir);
         Self { dir, certificate }
@@ -110,7 +110,7 @@ pub(super) fn finding_without_tls(config: &Config) -> Finding {
     Finding::warning("certificates", message, "set --tls-dir, or keep the ports in a trusted network")
 }
 
-/// Reads the certificate in a folder, or returns why it is unusable or refused.
+/// Reads the certificate in a directory, or returns why it is unusable or refused.
 fn read_certificate(dir: &Path) -> Result<Certificate, String> {
     let tls = Tls::read(dir).map_err(|error| error.to_string())?;
     if let Some(problem) = tls.problem() {

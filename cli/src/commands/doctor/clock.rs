@@ -1,4 +1,4 @@
-//! Synchronization of this host's clock, and the offset of the nodes' clocks from it.
+//! Clock synchronization on this host, and each node's clock offset from it.
 //!
 //! The metadata plane tolerates wrong clocks. Certificates and the order of log events depend on them.
 
@@ -19,7 +19,7 @@ const FIX: &str = "enable NTP: `timedatectl set-ntp true`, or install chrony and
 pub(super) enum Synchronization {
     Synchronized,
     NotSynchronized,
-    /// `timedatectl` has not answered, as on a host without systemd.
+    /// `timedatectl` did not respond, as on a host without systemd.
     Unknown,
 }
 
@@ -50,8 +50,8 @@ pub(super) async fn read_synchronization(timeout: Duration) -> Synchronization {
     }
 }
 
-/// Returns by how many seconds the clock of the node at `address` is ahead of this host's clock, as a negative number if
-/// it is behind. The node's time is the `Date` header of a gRPC response. Returns `None` if the call fails or has no such
+/// Returns the clock offset in seconds between the node at `address` and this host: positive if the node is ahead, negative
+/// if it is behind. The node's time is the `Date` header of a gRPC response. Returns `None` if the call fails or has no such
 /// header.
 pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i64> {
     let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
@@ -66,9 +66,9 @@ pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i
     Some(least_offset_seconds(sent, date, received))
 }
 
-/// Returns the offset of a node's clock from the `date` in its response, which is positive if the node is ahead. The
-/// request was `sent` and the response `received` at these times of this host. Only the distance of `date` from that
-/// interval counts, so that a slow response does not look like a wrong clock.
+/// Computes a node's clock offset from the `date` in its response; positive if the node is ahead. `sent` and `received` are
+/// the request and response times on this host. Only the distance between `date` and that interval counts, so that a slow
+/// response does not look like clock skew.
 fn least_offset_seconds(sent: SystemTime, date: SystemTime, received: SystemTime) -> i64 {
     // Both are zero if the date is within the time of the call.
     let ahead = date.duration_since(received).unwrap_or_default();
@@ -76,8 +76,7 @@ fn least_offset_seconds(sent: SystemTime, date: SystemTime, received: SystemTime
     ahead.as_secs() as i64 - behind.as_secs() as i64
 }
 
-/// Reports the nodes whose clocks differ from that of this host. `offsets` has the name of each node that answered, and
-/// its offset in seconds.
+/// Reports the nodes whose clocks differ from this host's. `offsets` has each responding node's name and offset in seconds.
 pub(super) fn skew_finding(offsets: &[(String, i64)]) -> Finding {
     if offsets.is_empty() {
         return Finding::skipped("clock-skew", "no node reported its time");

@@ -1,5 +1,5 @@
-//! The nodes of a cluster. They report their own findings; this module adds what only this host can observe: their
-//! clocks and transports as seen from here, and the version of this program.
+//! Cluster node checks. Nodes report their own findings; this module adds what only this host can observe: their clocks and
+//! transports as seen from here, and the CLI version.
 
 use futures::{StreamExt, stream};
 use hearth_client::{Client, ClientConfig, DiscoveryError, Tls};
@@ -69,8 +69,8 @@ impl ClusterFacts {
         findings
     }
 
-    /// Returns the findings from the status of the nodes. If at least one node has answered, the checks `nodes`, `raft`
-    /// and `versions` get a result also when no node has reported a problem with them.
+    /// Returns the findings from the node statuses. If at least one node responded, the checks `nodes`, `raft` and `versions`
+    /// get a result even when no node has reported a problem with them.
     fn status_findings(&self) -> Vec<Finding> {
         let answers: Vec<StatusResponse<'_>> = self.nodes.iter().map(NodeFacts::answer).collect();
         let mut findings: Vec<Finding> = summarize(&answers).into_iter().map(Finding::from).collect();
@@ -98,7 +98,7 @@ impl ClusterFacts {
 }
 
 impl NodeFacts {
-    /// Reads the status of a node, tries its transports and measures the offset of its clock, all concurrently.
+    /// Reads a node's status, tests its transports and measures its clock offset, all concurrently.
     async fn gather(client: &Client, node: v1::Node) -> Self {
         let config = client.config();
         let offset = clock::measure_offset(&node.control_address, config.tls.as_ref());
@@ -109,8 +109,8 @@ impl NodeFacts {
         );
         let status = status.map_err(|error| error.problem);
 
-        // A node that does not answer gets only this error. Its other facts are dropped, because they may be those of
-        // another node that has taken its address.
+        // An unresponsive node gets only this error. Its other facts are dropped, because they may come from another node
+        // that has taken its address.
         if status.is_err() {
             return Self { node, status, clock_offset_seconds: None, transports: None };
         }
@@ -147,8 +147,8 @@ fn raft_finding(answers: &[StatusResponse<'_>]) -> Finding {
     Finding::skipped("raft", "no directory node responds")
 }
 
-/// Warns if this program has another version than the nodes. `version` is the version of any one node, which suffices
-/// because differences between the nodes are reported separately.
+/// Warns if the CLI version differs from the nodes' version. `version` can come from any one node, because differences
+/// between nodes are reported separately.
 fn own_version_finding(version: &str) -> Finding {
     if version == OWN_VERSION {
         return Finding::ok("versions", format!("the nodes and this CLI have version {OWN_VERSION}"));

@@ -1,6 +1,6 @@
-//! The data folder and the slabs: permissions, file systems, free space, direct I/O and speed.
+//! The data directory and the slabs: permissions, file systems, free space, direct I/O and speed.
 //!
-//! Slabs are never opened. The speed is measured with a file without a name, so that nothing remains after a crash.
+//! Slabs are never opened. Speed is measured with an unnamed file, so that nothing remains after a crash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,20 +16,20 @@ use rustix::fs::{Access, OFlags, access, fcntl_setfl, statfs, statvfs};
 
 use super::finding::Finding;
 
-/// Size of a read or write of the speed test.
+/// Size of each read and write in the speed test.
 const TRANSFER_BYTES: usize = 4 << 20;
-/// Largest number of writes of the speed test, and of reads.
+/// Maximum number of writes in the speed test, and likewise reads.
 const TRANSFERS_MAX: u64 = 16;
 /// Largest number of syncs whose duration is measured.
 const SYNCS_MAX: u64 = 8;
-/// Time after which each of the three parts of the speed test begins no further operation, so that the test also ends
-/// soon on a slow disk.
+/// Time after which each of the speed test's three phases starts no more operations, so that the test finishes quickly on a
+/// slow disk too.
 const PART_DURATION: Duration = Duration::from_secs(1);
 /// Disk read speed below which `hearth doctor` warns. Every NVMe device is faster, and a GPU recomputes the blocks of
 /// most models at about this rate.
 const READ_BYTES_PER_SECOND_MIN: f64 = 500e6;
-/// Longest acceptable duration of a disk sync. Raft syncs each log entry and each vote, so slower syncs take a large
-/// part of the election timeout.
+/// Longest acceptable disk sync latency. Raft syncs each log entry and each vote, so slower syncs take a large part of the
+/// election timeout.
 const SYNC_MAX: Duration = Duration::from_millis(50);
 
 /// File systems that do not suit a node. *Source*: statfs(2).
@@ -58,7 +58,7 @@ struct UnsuitableType {
 
 #[derive(Debug, Default)]
 pub(super) struct DiskFacts {
-    /// Folders, files and devices that this user cannot write.
+    /// Directories, files and devices that this user cannot write.
     unusable: Vec<(PathBuf, io::Error)>,
     /// The file systems to check, keyed by device number.
     file_systems: BTreeMap<u64, FileSystem>,
@@ -68,7 +68,7 @@ pub(super) struct DiskFacts {
 
 #[derive(Debug, Default)]
 struct FileSystem {
-    /// A writable folder in it.
+    /// A writable directory on this file system.
     folder: PathBuf,
     magic: u32,
     free_bytes: u64,
@@ -80,11 +80,11 @@ struct FileSystem {
 }
 
 impl DiskFacts {
-    /// Finds the file systems of the data folder and of the slabs, adds up the configured capacity on each, and records
-    /// the paths that this user cannot write. Nothing is created.
+    /// Finds the file systems that hold the data directory and the slabs, adds up the configured capacity on each, and
+    /// records the paths that this user cannot write. Nothing is created.
     pub(super) fn read(config: &Config) -> Self {
         let mut facts = Self { is_cold: config.cold, ..Self::default() };
-        // The node creates the data folder and its parents.
+        // The node creates the data directory and its parents.
         let existing = existing_folder(&config.data_dir);
         if let Err(error) = facts.add_folder(&existing) {
             facts.unusable.push((existing, error));
@@ -99,7 +99,8 @@ impl DiskFacts {
             let folder = if slab.path.starts_with(&config.data_dir) {
                 existing_folder(&slab.path)
             } else {
-                // Elsewhere, the slab's own folder must exist. Without the ".", that of a bare file name would be empty.
+                // Elsewhere, the slab's parent directory must exist. Without the ".", a bare file name would have an empty
+                // parent.
                 Path::new(".").join(&slab.path).with_file_name("")
             };
             if let Err(error) = facts.add_slab(&slab.path, &folder, slab.capacity_bytes) {
@@ -109,9 +110,8 @@ impl DiskFacts {
         facts
     }
 
-    /// Checks that this user can use the slab at `path`, which need not exist yet unless it is a device. For a file, adds
-    /// its capacity and its allocated space to the file system of `folder`, which is the existing folder that will hold
-    /// it.
+    /// Checks that this user can use the slab at `path`, which need not exist yet unless it is a device. For a file, adds its
+    /// capacity and its allocated space to the file system of `folder`, which is the existing directory that will hold it.
     fn add_slab(&mut self, path: &Path, folder: &Path, capacity_bytes: u64) -> io::Result<()> {
         let mut allocated_bytes = 0;
         if let Ok(metadata) = std::fs::metadata(path) {
@@ -131,7 +131,7 @@ impl DiskFacts {
         Ok(())
     }
 
-    /// Checks that this user can write to a folder, and returns the entry of its file system, which is added if it is new.
+    /// Checks that this user can write to a directory, and returns its file system's entry, adding one if needed.
     fn add_folder(&mut self, folder: &Path) -> io::Result<&mut FileSystem> {
         access(folder, Access::WRITE_OK | Access::EXEC_OK)?;
         let space = statvfs(folder)?;
@@ -146,8 +146,8 @@ impl DiskFacts {
         Ok(self.file_systems.entry(device_number).or_insert(file_system))
     }
 
-    /// Returns a folder of each file system that has enough free space for the file of a speed test, besides the space
-    /// that the node needs for its metadata.
+    /// Returns one directory on each file system that has enough free space for the speed test file, in addition to the
+    /// node's metadata.
     pub(super) fn folders_to_measure(&self) -> Vec<PathBuf> {
         let test_bytes = TRANSFERS_MAX * TRANSFER_BYTES as u64;
         let mut folders = Vec::new();
@@ -224,7 +224,7 @@ impl FileSystem {
     }
 }
 
-/// Returns the path if it is a folder, or else the closest folder above it.
+/// Returns the path if it is a directory, or else its closest ancestor directory.
 pub(super) fn existing_folder(path: &Path) -> PathBuf {
     path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new(".")).to_owned()
 }
@@ -240,11 +240,11 @@ pub(super) struct DiskSpeed {
 }
 
 impl DiskSpeed {
-    /// Longest duration of a measurement, without the last operation of each part.
+    /// Maximum measurement duration, excluding each phase's last operation.
     pub(super) const DURATION: Duration = PART_DURATION.saturating_mul(3);
 
-    /// Measures the speed of writes, reads and syncs with a temporary file in `folder`, using direct I/O if the file
-    /// system supports it. Blocks the thread for up to about [`DURATION`](Self::DURATION).
+    /// Measures write, read and sync speed with a temporary file in `folder`, using direct I/O if the file system supports
+    /// it. Blocks the thread for up to about [`DURATION`](Self::DURATION).
     pub(super) fn measure(folder: &Path) -> io::Result<Self> {
         let file = tempfile::tempfile_in(folder)?;
         let has_direct_io = fcntl_setfl(&file, OFlags::DIRECT).is_ok();
@@ -294,7 +294,7 @@ fn repeat(count_max: u64, mut operation: impl FnMut(u64) -> io::Result<()>) -> i
     }
 }
 
-/// Rates the result of the speed test in a folder: its support of direct I/O, its reads and its syncs.
+/// Rates a directory's speed test result: direct I/O support, reads and syncs.
 pub(super) fn speed_findings(folder: &Path, speed: &io::Result<DiskSpeed>) -> Vec<Finding> {
     let folder = folder.display();
     let speed = match speed {

@@ -84,7 +84,7 @@ impl fmt::Display for Finding {
         };
         write!(f, "{level:<8} {:<14} {}", self.check, escape(&self.message))?;
         if let Some(fix) = &self.fix {
-            // The fix begins below the message.
+            // The fix starts below the message.
             write!(f, "\n{:<23} fix: {}", "", escape(fix))?;
         }
         Ok(())

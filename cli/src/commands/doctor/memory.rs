@@ -1,4 +1,4 @@
-//! Memory of the host and of the node's control group, and huge pages for the arena.
+//! Host memory, the node's cgroup limit, and huge pages for the arena.
 
 use hearth_server::config::Config;
 use hearth_server::{MemoryPlan, SystemMemory};
@@ -8,7 +8,7 @@ use super::finding::Finding;
 use super::read_text;
 
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
-/// The counts of huge pages of that size. `vm.nr_hugepages` counts those of the default size, often 512 MiB on arm64.
+/// Counters for that huge page size. `vm.nr_hugepages` counts default-size pages, often 512 MiB on arm64.
 const HUGE_PAGE_FOLDER: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB";
 /// With pages of this size, the node uses no transparent huge pages, and needs none.
 const LARGE_PAGE_BYTES: usize = 64 << 10;
@@ -30,8 +30,8 @@ pub(super) struct MemoryFacts {
 }
 
 impl MemoryFacts {
-    /// Reads the memory limits and the huge pages of this host. `node_pid` is the process of the running node, whose
-    /// control group is examined. Without it, the control group of this process is examined.
+    /// Reads this host's memory limits and huge pages. Examines the cgroup of `node_pid`, the running node's process, or this
+    /// process's cgroup if no node runs.
     pub(super) fn read(node_pid: Option<u32>) -> Self {
         let is_running = node_pid.is_some();
         // The huge pages that a running node has taken are no longer free.

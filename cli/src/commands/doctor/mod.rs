@@ -1,7 +1,7 @@
-//! `doctor`: checks of this host and of a cluster, with a fix for each problem.
+//! `doctor`: host and cluster checks, with a fix for each problem.
 //!
-//! Each module has one subject and two parts: functions that gather facts, and pure rules that turn them into findings.
-//! This module selects the checks, limits their time and prints the findings. No check changes the state of a node.
+//! Each module has one subject and two parts: functions that gather facts, and pure rules that turn them into findings. This
+//! module selects the checks, limits their time and prints the findings. No check changes node state.
 
 mod certificates;
 mod clock;
@@ -50,7 +50,7 @@ pub(crate) async fn doctor(
     args: DoctorArgs,
     connection: &ConnectionArgs,
 ) -> anyhow::Result<ExitStatus> {
-    // Without a handler, the measurement of a disk would end this process under a low `ulimit -f`.
+    // Without a handler, the disk measurement would terminate this process under a low `ulimit -f`.
     let _file_limit = signal(SignalKind::from_raw(Signal::XFSZ.as_raw()))?;
     let timeout = Duration::from_millis(connection.deadline_ms);
     let mut examination = Examination { timeout, findings: Vec::new() };
@@ -165,7 +165,7 @@ impl Examination {
         CheckedNode { config, is_running }
     }
 
-    /// Checks that this version of `hearthd` can read the format of the data folder.
+    /// Checks that this `hearthd` version can read the data directory's format.
     async fn check_data_folder(&mut self, config: &Arc<Config>) {
         let checked = self.gather_with_config("data-folder", config, check_formats).await;
         if let Some(Err(error)) = checked {
@@ -183,7 +183,7 @@ impl Examination {
         self.findings.extend(warning.flatten());
     }
 
-    /// Adds the results of the self-tests of the engines that run on this host.
+    /// Adds the self-test results from the engines on this host.
     async fn check_gpu_workers(&mut self, config: &Config) {
         let Some(socket_dir) = config.socket_dir.clone() else { return };
         if let Some(workers) = self.gather("gpu", move || GpuWorker::read_all(&socket_dir)).await {
@@ -191,8 +191,8 @@ impl Examination {
         }
     }
 
-    /// Measures the speed of the file system of a folder, and adds the findings. The measurement times out after its
-    /// regular duration plus the time limit of a check.
+    /// Measures the speed of a directory's file system, and adds the findings. The measurement times out after its regular
+    /// duration plus the per-check timeout.
     async fn check_disk_speed(&mut self, folder: &Path) {
         let owned_folder = folder.to_owned();
         let measurement = tokio::task::spawn_blocking(move || DiskSpeed::measure(&owned_folder));
@@ -209,11 +209,10 @@ impl Examination {
         }
     }
 
-    /// Checks the seeds of the `node` on this host, which are the addresses in its `--join`, and then the nodes of a
-    /// cluster.
+    /// Checks the seeds of the `node` on this host, which are the addresses in its `--join`, and then the cluster's nodes.
     ///
-    /// The cluster is reached at `--addr`. Without that flag, it is reached through the `node` if that runs, and
-    /// otherwise through the seeds that answer.
+    /// The cluster is reached at `--addr`. Without that flag, it is reached through the `node` if that runs, and otherwise
+    /// through the seeds that respond.
     async fn check_cluster(&mut self, connection: &ConnectionArgs, node: Option<&CheckedNode>) {
         // The certificates of the node were checked with the host.
         let node_tls_dir = node.and_then(|node| node.config.tls_dir.clone());
@@ -323,7 +322,7 @@ fn read_text(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
-/// Returns the sorted paths of the entries of a folder; none if it cannot be read.
+/// Returns the sorted paths in a directory; none if it cannot be read.
 fn folder_entries(folder: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(folder) else { return Vec::new() };
     let mut paths: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();

@@ -1,4 +1,4 @@
-//! The listeners of the node: its TCP ports, and the socket for engines on the same host.
+//! The node's listeners: its TCP ports, and the socket for engines on the same host.
 
 use std::io;
 use std::net::TcpListener;
@@ -21,8 +21,7 @@ pub(super) struct NetworkFacts {
 }
 
 impl NetworkFacts {
-    /// Tries to bind the node's TCP ports for a moment, and checks whether this user can write to the folder for its
-    /// socket.
+    /// Briefly binds the node's TCP ports, and checks whether this user can write to the socket directory.
     pub(super) fn read(config: &Config) -> Self {
         let is_socket_dir_writable = match &config.socket_dir {
             Some(dir) => access(existing_folder(dir), Access::WRITE_OK | Access::EXEC_OK).is_ok(),
@@ -80,7 +79,7 @@ impl NetworkFacts {
     }
 }
 
-/// Binds all TCP listeners of the node for a moment. Returns the flag and address of each one that fails, with the cause.
+/// Briefly binds all the node's TCP listeners. Returns the flag, address and cause for each one that fails.
 fn try_listeners(config: &Config) -> Vec<(String, io::ErrorKind)> {
     let mut listeners = vec![
         ("--listen", config.listen),

@@ -1,4 +1,4 @@
-//! The process of the node: whether it runs, its resource limits, and its access to io_uring.
+//! The node process: whether it runs, its resource limits, and its access to io_uring.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -14,10 +14,10 @@ use rustix::io::Errno;
 use super::finding::Finding;
 use super::read_text;
 
-/// Bit of `CAP_IPC_LOCK`, which lifts the limit of locked memory. *Source*: capabilities(7).
+/// The `CAP_IPC_LOCK` bit, which lifts the locked memory limit. *Source*: capabilities(7).
 const CAP_IPC_LOCK: u64 = 1 << 14;
 
-/// Limits of the running node, or else those that a node inherits from the shell of this process.
+/// The running node's limits, or else those that a node would inherit from this process's shell.
 #[derive(Debug)]
 pub(super) struct ProcessFacts {
     pub(super) node_pid: Option<u32>,
@@ -33,8 +33,8 @@ pub(super) struct ProcessFacts {
 }
 
 impl ProcessFacts {
-    /// Looks for a running node with this data folder, and reads its resource limits, or else the limits of this process.
-    /// Also tests whether this process may use io_uring.
+    /// Looks for a running node with this data directory, and reads its resource limits, or else this process's limits. Also
+    /// tests whether this process may use io_uring.
     pub(super) fn read(config: &Config) -> Self {
         let node_pid = find_node(&config.data_dir);
         let proc_folder = match node_pid {
@@ -149,7 +149,7 @@ fn wants_io_uring(config: &Config) -> bool {
     config.nvme_capacity_bytes > 0 && config.disk.driver != DiskDriver::Threads
 }
 
-/// Returns the process id of the node that has locked the data folder; `None` if no node runs. The function reads
+/// Returns the process id of the node that has locked the data directory; `None` if no node runs. The function reads
 /// `/proc/locks`, because taking the lock to test it could stop a node that is starting.
 fn find_node(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("lock")).ok()?.ino();
@@ -177,7 +177,7 @@ fn lock_owners(locks: &str, inode: u64) -> Vec<u32> {
     owners
 }
 
-/// Returns the bits of the effective capabilities from the text of `/proc/PID/status`; none if they are unknown.
+/// Parses the effective capability bits from `/proc/PID/status` text; none if they are unknown.
 fn effective_capabilities(status: &str) -> u64 {
     let Some(digits) = status.lines().find_map(|line| line.strip_prefix("CapEff:")) else { return 0 };
     u64::from_str_radix(digits.trim(), 16).unwrap_or(0)

@@ -1,6 +1,6 @@
-//! RDMA devices of this host with their ports and GIDs, and whether the node can listen on them.
+//! This host's RDMA devices with their ports and GIDs, and whether the node can listen on them.
 //!
-//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of Linux.
+//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` in Linux.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
@@ -14,7 +14,7 @@ use super::{folder_entries, read_text};
 #[derive(Debug)]
 pub(super) struct RdmaFacts {
     ports: Vec<RdmaPort>,
-    /// Each RDMA address of the node, with the result of listening on it.
+    /// The node's RDMA addresses, each with the result of listening on it.
     listeners: Vec<(IpAddr, Result<(), VerbsError>)>,
     /// Why the node has no address although it is meant to use RDMA.
     unused: Option<RdmaUnused>,
@@ -33,7 +33,7 @@ struct RdmaPort {
 }
 
 impl RdmaFacts {
-    /// Reads the RDMA ports of this host, and tries to listen on each of the node's addresses for a moment.
+    /// Reads this host's RDMA ports, and briefly listens on each node address.
     pub(super) fn read(config: &Config) -> Self {
         let addresses = config.rdma_addresses(config.data_listen.port());
         let mut listeners = Vec::new();
@@ -98,7 +98,7 @@ impl RdmaFacts {
 }
 
 impl RdmaPort {
-    /// Reads the state of an RDMA port from sysfs. `device` and `port` are the folders of the device and of its port.
+    /// Reads an RDMA port's state from sysfs. `device` and `port` are their sysfs directories.
     fn read(device: &Path, port: &Path) -> Self {
         // iWARP also runs over Ethernet.
         let is_iwarp = read_text(device.join("node_type")).ends_with("RNIC");
@@ -159,7 +159,7 @@ fn fallback_warning(problem: &str, fix: &str) -> Finding {
     Finding::warning("rdma", format!("{problem}; clients use TCP"), fix)
 }
 
-/// Reads the ports of all devices in a folder such as `/sys/class/infiniband`.
+/// Reads the ports of all devices in a directory such as `/sys/class/infiniband`.
 fn read_ports(class: &Path) -> Vec<RdmaPort> {
     let mut ports = Vec::new();
     for device in folder_entries(class) {

@@ -1,4 +1,4 @@
-//! The seeds of `--join`: whether they resolve, answer, and belong to one cluster.
+//! The `--join` seeds: whether they resolve, respond, and belong to one cluster.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use super::finding::{Finding, list};
 
 #[derive(Debug)]
 pub(super) struct SeedFacts {
-    /// The address of each seed, with its answer.
+    /// Each seed's address and response.
     answers: Vec<(String, SeedResponse)>,
 }
 
@@ -24,14 +24,14 @@ enum SeedResponse {
     Stopped,
     /// The name of the seed does not resolve.
     UnknownName,
-    /// The seed does not answer, for this reason.
+    /// The seed does not respond, for this reason.
     Unreachable(String),
     /// The seed refuses the certificate, or belongs to another cluster than the configured one.
     Refused(String),
 }
 
 impl SeedFacts {
-    /// Asks all seeds of `node` concurrently, with the deadline and the certificates of `client`.
+    /// Queries all seeds of `node` concurrently, with the deadline and certificates from `client`.
     pub(super) async fn gather(node: &Config, client: &ClientConfig, is_running: bool) -> Self {
         let seeds = node.seeds();
         let calls = seeds.iter().map(|seed| ask_seed(seed, node, client, is_running));
@@ -39,13 +39,13 @@ impl SeedFacts {
         Self { answers: seeds.into_iter().zip(answers).collect() }
     }
 
-    /// Returns the addresses of the seeds that have answered as members of a cluster.
+    /// Returns the addresses of the seeds that responded as cluster members.
     pub(super) fn members(&self) -> Vec<String> {
         let members = self.answers.iter().filter(|(_, answer)| matches!(answer, SeedResponse::Member(_)));
         members.map(|(seed, _)| seed.clone()).collect()
     }
 
-    /// Reports the most serious problem of the seeds, or else how many answer. `None` for a node without seeds.
+    /// Reports the most serious seed problem, or else how many seeds respond. `None` for a node without seeds.
     pub(super) fn finding(&self, node: &Config) -> Option<Finding> {
         if self.answers.is_empty() {
             return None;
@@ -98,7 +98,7 @@ impl SeedFacts {
     }
 }
 
-/// Resolves the name of one seed of `node`, and asks the seed for its cluster. `is_running` is whether `node` runs.
+/// Resolves one seed of `node`, and asks the seed for its cluster. `is_running` is whether `node` runs.
 async fn ask_seed(seed: &str, node: &Config, client: &ClientConfig, is_running: bool) -> SeedResponse {
     let resolved = tokio::time::timeout(client.deadline, tokio::net::lookup_host(seed)).await;
     let Ok(Ok(mut addresses)) = resolved else { return SeedResponse::UnknownName };
@@ -120,8 +120,8 @@ async fn list_nodes(config: ClientConfig) -> Result<v1::ListNodesResponse, Disco
     client.admin().nodes().await
 }
 
-/// Classifies a seed that has answered with the cluster in `listed`. The seed counts as a member, unless the `node`
-/// expects a cluster of another name (`--cluster-name`).
+/// Classifies a seed that responded with the cluster in `listed`. The seed counts as a member, unless the `node` expects
+/// another cluster name (`--cluster-name`).
 fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedResponse {
     let name = &listed.cluster_name;
     if let Some(wanted_name) = &node.cluster_name

@@ -1,5 +1,5 @@
-//! The transport over which an engine reaches each node, if it has the host, user and environment of this process, and
-//! the paths on which the running engines of this host load blocks into their GPUs.
+//! Transport checks: the transport that an engine with this process's host, user and environment would use for each node, and
+//! the paths over which running engines on this host load blocks into their GPUs.
 
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -62,8 +62,8 @@ impl TransportFacts {
     }
 }
 
-/// The result of the self-test of an engine's worker. The worker writes it to the folder of the sockets, and keeps that file
-/// locked as long as it runs.
+/// An engine worker's self-test result. The worker writes it to the socket directory, and keeps that file locked while it
+/// runs.
 #[derive(Debug, Deserialize)]
 pub(super) struct GpuWorker {
     device: String,
@@ -95,8 +95,8 @@ impl GpuWorker {
         workers
     }
 
-    /// Reads the self-test result in the file of an engine's worker. Returns `None` if the file is invalid, or if the
-    /// worker has ended. A running worker keeps its file locked.
+    /// Reads an engine worker's self-test result file. Returns `None` if the file is invalid, or if the worker has exited. A
+    /// running worker keeps its file locked.
     fn read_if_running(path: &Path) -> Option<Self> {
         // Without `NONBLOCK`, opening a named pipe would block.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;

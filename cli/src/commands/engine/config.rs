@@ -1,4 +1,4 @@
-//! `engine-config`: prints the flags of an engine that `run` cannot start, such as one inside another program.
+//! `engine-config`: prints the flags for an engine that `run` cannot start, such as one embedded in another application.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! The HTTP interface of vLLM and SGLang, as far as commands need it.
+//! The parts of the vLLM and SGLang HTTP API that commands need.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// Longest time to connect to an engine, so that a wrong address fails long before [`ANSWER_TIMEOUT`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time for an answer, including the connection. It is long because a busy engine queues requests.
+/// Response timeout, including the time to connect. It is long because a busy engine queues requests.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 /// Characters of an engine's error that a message includes.
 const ERROR_CHARS_MAX: usize = 300;
@@ -40,7 +40,7 @@ pub(super) struct ListedModel {
     pub(super) max_model_len: Option<usize>,
 }
 
-/// The answer to a prompt.
+/// The engine's response to a prompt.
 pub(super) struct Completion {
     pub(super) text: String,
     /// Prompt tokens that the engine did not compute, if it reports them.
@@ -82,8 +82,8 @@ impl HttpEngine {
         Ok(answer.data)
     }
 
-    /// Lets the engine generate exactly `output_tokens` tokens after a prompt, and measures the time. The engine always
-    /// picks the most probable token, so that the answers of two requests can be compared.
+    /// Makes the engine generate exactly `output_tokens` tokens after a prompt, and measures the time. The engine always
+    /// picks the most probable token, so that two outputs can be compared.
     pub(super) async fn complete(
         &self,
         model: &str,
@@ -111,7 +111,7 @@ impl HttpEngine {
     /// Empties the engine's own prefix cache. Fails if the engine does not offer this, or refuses it because requests are
     /// running.
     pub(super) async fn reset_cache(&self) -> anyhow::Result<()> {
-        // The paths of vLLM and of SGLang.
+        // The vLLM and SGLang paths.
         for path in ["/reset_prefix_cache", "/flush_cache"] {
             let (status, body) = self.send(Method::POST, path, None).await?;
             if status == StatusCode::NOT_FOUND {
@@ -132,8 +132,8 @@ impl HttpEngine {
         bail!("{} has neither /reset_prefix_cache nor /flush_cache", self.url)
     }
 
-    /// Reads from the engine's metrics how many bytes Hearth's connector has loaded so far over each transfer path, such
-    /// as `shm`. The map is empty if the engine uses another integration, or does not answer.
+    /// Reads from the engine's metrics how many bytes Hearth's connector has loaded so far over each transfer path, such as
+    /// `shm`. The map is empty if the engine uses another integration, or does not respond.
     pub(super) async fn loaded_bytes(&self) -> BTreeMap<String, u64> {
         let Ok((_, metrics)) = self.send(Method::GET, "/metrics", None).await else { return BTreeMap::new() };
         let mut bytes_by_path = BTreeMap::new();
@@ -143,7 +143,7 @@ impl HttpEngine {
         bytes_by_path
     }
 
-    /// Sends a request, and parses the JSON of a successful answer.
+    /// Sends a request, and parses a successful response as JSON.
     async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -164,7 +164,7 @@ impl HttpEngine {
         Ok(())
     }
 
-    /// Sends a request, and returns the status and the body of the answer, also if the status is an error.
+    /// Sends a request, and returns the response status and body, even for an error status.
     async fn send(
         &self,
         method: Method,

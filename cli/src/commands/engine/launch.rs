@@ -13,7 +13,7 @@ use crate::output;
 
 /// A command with the variables that it needs in addition to those of this process.
 pub(super) struct Launch {
-    /// The program and its arguments.
+    /// The executable and its arguments.
     pub(super) words: Vec<String>,
     pub(super) variables: BTreeMap<&'static str, VariableValue>,
 }
@@ -26,7 +26,7 @@ pub(super) enum VariableValue {
 }
 
 impl Launch {
-    /// Replaces this process by the command. Returns only if that fails, with an error that ends with `fix`.
+    /// Replaces this process with the command. Returns only if that fails, with an error that ends with `fix`.
     pub(super) fn exec(self, fix: &str) -> anyhow::Error {
         let mut command = Command::new(&self.words[0]);
         command.args(&self.words[1..]);

@@ -1,4 +1,4 @@
-//! The commands about engines: `run`, `engine-config` and `verify`, and `connect` for their agents.
+//! Engine commands: `run`, `engine-config` and `verify`, and `connect` for agents.
 
 mod config;
 mod connect;

@@ -1,4 +1,4 @@
-//! `run`: starts an engine with the flags of Hearth, in place of this process.
+//! `run`: starts an engine with Hearth's flags, in place of this process.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub(crate) fn run_engine(
     Err(launch.exec("activate the engine's environment"))
 }
 
-/// Returns the engine that a command starts, and the number of words before the engine's arguments. Other programs may
+/// Returns the engine that a command starts, and the number of words before the engine's arguments. Other commands may
 /// precede the engine, as in `numactl --membind 0 vllm serve`.
 fn find_engine(words: &[String], chosen: Option<Engine>) -> Result<(Engine, usize), BadRequest> {
     for (index, pair) in words.windows(2).enumerate() {
@@ -107,7 +107,7 @@ fn setting_variables() -> Vec<String> {
 }
 
 /// Fails if the words before the engine's arguments set a variable that this command needs, as in `env HEARTH_RUN=a vllm`.
-/// Also fails if they begin with any variable, which only a shell would set.
+/// Also fails if they start with any variable, which only a shell would set.
 fn check_assignments(program_words: &[String], setting_variables: &[String]) -> Result<(), BadRequest> {
     for (index, word) in program_words.iter().enumerate() {
         let Some((name, _)) = word.split_once('=') else { continue };
@@ -121,8 +121,8 @@ fn check_assignments(program_words: &[String], setting_variables: &[String]) -> 
     Ok(())
 }
 
-/// Fails if a variable of this process is nearly that of a setting, because the engine would start with the default.
-/// Other variables with the prefix pass, because the node, Kubernetes and the user's scripts set some.
+/// Fails if an environment variable looks like a misspelled setting, because the engine would start with the default. Other
+/// variables with the prefix pass, because the node, Kubernetes and the user's scripts set some.
 fn check_variables(setting_variables: &[String]) -> Result<(), BadRequest> {
     let mut known_names: Vec<&str> = setting_variables.iter().map(String::as_str).collect();
     known_names.push(hearth_fabric::SOCKET_DIR_VARIABLE);

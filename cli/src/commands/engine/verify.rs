@@ -1,4 +1,4 @@
-//! `verify`: proves that an engine stores a new prompt in Hearth, and that an engine which lacks it loads it.
+//! `verify`: checks that an engine stores a new prompt in Hearth, and that an engine without the prompt loads it.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -16,15 +16,15 @@ use crate::output;
 /// Least length of a prompt, unless the model's context is shorter. An engine may compute a shorter prompt faster than
 /// it loads that prompt.
 const PROMPT_TOKENS_MIN: usize = 2_048;
-/// Least number of segments in a prompt, unless the model's context is shorter. An engine with a draft model may omit
-/// the last segment, and most of the prompt must remain.
+/// Minimum segments per prompt, unless the model's context is shorter. An engine with a draft model may omit the last
+/// segment, and most of the prompt must remain.
 const PROMPT_SEGMENTS_MIN: usize = 4;
-/// Length of the answers that are compared.
+/// Length of the outputs that are compared.
 const OUTPUT_TOKENS: usize = 8;
 /// Length of the random pattern that a prompt repeats. Models continue a pattern with confidence.
 const PATTERN_TOKENS: usize = 32;
-/// Longest wait for a save, and for an engine's report of a load. It has to exceed the interval at which engines report
-/// to the router, which is a second and grows with the number of engines.
+/// Timeout for a save, and for an engine's load report. It has to exceed the interval at which engines report to the router,
+/// which is a second and grows with the number of engines.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Interval at which a save or a load is polled. A save counts as complete when nothing has arrived for one interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -93,8 +93,8 @@ pub(crate) async fn verify(
     };
 
     let mut result = Verification::default();
-    // This program finds the same node as an engine beside it. It cannot check the host of another engine, and without
-    // the sockets it cannot tell the node of its host from others.
+    // This process finds the same node as an engine on the same host. It cannot check another engine's host, and without the
+    // sockets it cannot distinguish the local node from others.
     if first.is_on_this_host()
         && client.config().socket_dir.is_some()
         && !client.diagnostics().has_node_on_host()
@@ -113,11 +113,11 @@ pub(crate) async fn verify(
     Ok(if result.failure.is_some() { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
-/// Lets the engine `first` compute a prompt, waits until Hearth has stored it, lets the engine `second` or else `first`
-/// load it, and compares the two answers. Each step records its figures in `result`.
+/// Makes the engine `first` compute a prompt, waits until Hearth has stored it, makes `second` (or else `first`) load it, and
+/// compares the two outputs. Each step records its measurements in `result`.
 ///
-/// With `--resume`, the prompt of an earlier run is used and not computed again. If no engine lacks the prompt, the steps
-/// end after the save, and `result` gets the value for `--resume`.
+/// With `--resume`, the prompt from an earlier run is used and not recomputed. If no engine is missing the prompt, the steps
+/// stop after the save, and `result` gets the value for `--resume`.
 async fn run_steps(
     client: &Client,
     args: &VerifyArgs,
@@ -154,7 +154,7 @@ async fn run_steps(
         return Err(failure);
     }
 
-    // A load needs an engine that lacks the prompt: one with an emptied cache, a second one, or a restarted one.
+    // A load needs an engine without the prompt: one whose cache was reset, a second one, or a restarted one.
     if args.reset_cache {
         reset_cache(first).await?;
     } else if second.is_none() && args.resume.is_none() {
@@ -180,8 +180,8 @@ async fn choose_model(engine: &HttpEngine, wanted: Option<&str>) -> Result<Liste
     Err(StepFailure { step: "engine", problem, fix: "correct or omit --model" })
 }
 
-/// Waits until an engine has registered a layout of the model, and returns the number of tokens in a segment. If the
-/// model has several layouts, the longest segment counts. Fails after [`WAIT_MAX`].
+/// Waits until an engine has registered a layout for the model, and returns the segment length in tokens. If the model has
+/// several layouts, the longest segment counts. Fails after [`WAIT_MAX`].
 async fn wait_for_segment_length(client: &Client, model: &str) -> Result<usize, StepFailure> {
     let chain =
         Chain { model: model.to_owned(), token_ids: prompt_of(0, PATTERN_TOKENS), ..Chain::default() };
@@ -202,11 +202,11 @@ async fn wait_for_segment_length(client: &Client, model: &str) -> Result<usize, 
     }
 }
 
-/// Returns the length of the test prompt for a model with a context window of `context_tokens`. Fails if not even one
-/// segment fits beside the answer.
+/// Returns the test prompt length for a model with a context window of `context_tokens`. Fails if not even one segment fits
+/// along with the output.
 ///
-/// The prompt has whole segments and one token. An engine then continues at the same token after a load and after a hit
-/// in its own cache, so the answers have the same rounding.
+/// The prompt has whole segments plus one token. An engine then resumes at the same token after a load and after a prefix
+/// cache hit, so the outputs have the same rounding.
 fn choose_prompt_length(context_tokens: usize, segment_tokens: usize) -> Result<usize, StepFailure> {
     let fitting_segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / segment_tokens;
     if fitting_segments == 0 {
@@ -218,11 +218,11 @@ fn choose_prompt_length(context_tokens: usize, segment_tokens: usize) -> Result<
     Ok(wanted_segments.min(fitting_segments) * segment_tokens + 1)
 }
 
-/// Lets an engine compute a new prompt, and returns the time that this took and a digest of the reference answer. `seed`
-/// is the value from which the prompt was derived.
+/// Makes an engine compute a new prompt, and returns the elapsed time and a digest of the reference output. `seed` is the
+/// value from which the prompt was derived.
 ///
-/// The prompt is sent twice, and the second answer is the reference. The engine then continues from its own cache at the
-/// same token as after a load from Hearth, so both answers have the same rounding.
+/// The prompt is sent twice, and the second output is the reference. The engine then resumes from its prefix cache at the
+/// same token as after a load from Hearth, so both outputs have the same rounding.
 async fn compute(engine: &HttpEngine, model: &str, prompt: &[u32], seed: u64) -> anyhow::Result<SavedPrompt> {
     let computed = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
     let cached = engine.complete(model, prompt, OUTPUT_TOKENS).await?;
@@ -268,7 +268,7 @@ async fn wait_until_stored(
     }
 }
 
-/// Returns the most specific reason why a prompt is not stored, from the last answer to its lookup.
+/// Returns the most specific reason why a prompt is not stored, from the last lookup response.
 fn explain_missing_save(
     client: &Client,
     answer: Result<LookupPrefixResponse, RouteError>,
@@ -309,9 +309,9 @@ async fn reset_cache(engine: &HttpEngine) -> Result<(), StepFailure> {
     })
 }
 
-/// Sends the prompt to an engine that has not cached it, and returns the answer. Waits until the router's counters show
-/// that the engine has loaded the prompt from Hearth, and records the figures in `result`. Fails if less than half of the
-/// stored tokens were loaded.
+/// Sends the prompt to an engine that has not cached it, and returns the response. Waits until the router's counters show
+/// that the engine has loaded the prompt from Hearth, and records the measurements in `result`. Fails if less than half of
+/// the stored tokens were loaded.
 async fn load(
     client: &Client,
     engine: &HttpEngine,
@@ -324,9 +324,9 @@ async fn load(
     let answer = engine.complete(&result.model, prompt, OUTPUT_TOKENS).await;
     let answer = answer.map_err(|error| StepFailure::of_request("load", &error))?;
 
-    // The router's total includes the loads of other engines, so two checks attribute its growth to this engine. The
-    // growth counts only up to the cached tokens that this engine reports in its answer. If this engine has its own
-    // counters of loaded bytes, one of them must have grown too.
+    // The router's total includes other engines' loads, so two checks attribute its growth to this engine. The growth counts
+    // only up to the cached tokens that this engine reports in its response. If this engine has its own loaded-byte counters,
+    // one of them must have grown too.
     let loaded_tokens_max = answer.cached_tokens.unwrap_or(u64::MAX).min(result.stored_tokens);
     let has_own_counters = !bytes_before.is_empty();
     let deadline = Instant::now() + WAIT_MAX;
@@ -360,7 +360,7 @@ async fn load(
     Ok(answer)
 }
 
-/// Checks that the answer after a load is that of the engine which computed the prompt (INV-SAME).
+/// Checks that the output after a load matches the output of the engine that computed the prompt (INV-SAME).
 fn compare_answers(answer: &Completion, saved: &SavedPrompt) -> Result<(), StepFailure> {
     if digest_of(&answer.text) == saved.answer_digest {
         return Ok(());

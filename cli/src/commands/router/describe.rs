@@ -1,9 +1,9 @@
-//! Texts for the answers of the router.
+//! Human-readable descriptions of router responses.
 
 use hearth_proto::router::{CostTerms, LoadPlan, LoadStep, Miss, MissReason, Tier};
 
-/// Returns the name of a worker: the name of its engine, followed by its data-parallel rank unless that is 0. The router
-/// uses the same format in `Miss::holder`, so the names can be compared.
+/// Returns a worker's name: its engine name, followed by its data-parallel rank unless that is 0. The router uses the same
+/// format in `Miss::holder`, so the names can be compared.
 pub(super) fn worker_name(instance: &str, dp_rank: u32) -> String {
     match dp_rank {
         0 => instance.to_owned(),
@@ -69,20 +69,20 @@ fn describe_source(step: LoadStep) -> &'static str {
     }
 }
 
-/// Returns a sentence that names the first block of a prompt that is not cached or not usable, and gives the reason.
-/// `now_ms` is the current Unix time, for the age of an eviction.
+/// Returns a sentence that names a prompt's first block that is not cached or not usable, and gives the reason. `now_ms` is
+/// the current Unix time, for the time since an eviction.
 pub(super) fn describe_miss(miss: &Miss, now_ms: u64) -> String {
     let state = if is_unusable(miss.reason()) { "cannot be used" } else { "is not cached" };
     format!("block {} {state}: {}", miss.block, describe_reason(miss, "it", &miss.holder, now_ms))
 }
 
-/// The reason why the cached prefix of a worker or node ends, or why one of its later blocks cannot be used.
+/// Describes why a worker's or node's cached prefix ends, or why one of its later blocks cannot be used.
 pub(super) fn describe_end(end: &Miss, now_ms: u64) -> String {
     if is_unusable(end.reason()) {
         let block = format!("block {}", end.block);
         return describe_reason(end, &block, &end.holder, now_ms);
     }
-    // The sentence begins with the name of the worker or node, so the reason does not repeat it.
+    // The sentence starts with the worker or node name, so the reason does not repeat it.
     let reason = describe_reason(end, "it", "", now_ms);
     format!("{} {}: {reason}", end.holder, describe_prefix(end.block))
 }
@@ -98,8 +98,8 @@ fn is_unusable(reason: MissReason) -> bool {
     )
 }
 
-/// Describes a cached prefix of `blocks` blocks that is shorter than the prompt. The text continues a sentence that
-/// begins with the name of a worker or node.
+/// Describes a cached prefix of `blocks` blocks that is shorter than the prompt. The text continues a sentence that starts
+/// with a worker or node name.
 pub(super) fn describe_prefix(blocks: u32) -> String {
     match blocks {
         0 => "does not hold the first block".to_owned(),
@@ -108,8 +108,8 @@ pub(super) fn describe_prefix(blocks: u32) -> String {
     }
 }
 
-/// Returns the reason of a miss as a sentence. `block` is the subject of the sentence, such as "it" or "block 3". `holder`
-/// is the worker or node to name; with an empty one, the sentence names none.
+/// Returns the miss reason as a sentence. `block` is the sentence's subject, such as "it" or "block 3". `holder` is the
+/// worker or node to name; with an empty one, the sentence names none.
 fn describe_reason(miss: &Miss, block: &str, holder: &str, now_ms: u64) -> String {
     let age = format_age(miss.at_ms, now_ms);
     let on = if holder.is_empty() { String::new() } else { format!(" on {holder}") };

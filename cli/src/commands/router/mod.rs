@@ -95,8 +95,8 @@ pub(crate) async fn explain(
     Ok(exit_status(&lookup))
 }
 
-/// Prints the result of `hearth explain`: where the cached prefix of each worker and node ends and why, how much Hearth
-/// has stored, and the first missing block.
+/// Prints the `hearth explain` result: where each worker's and node's cached prefix ends and why, how much Hearth has stored,
+/// and the first missing block.
 fn print_explanation(answer: &router::ExplainMissResponse, lookup: &router::LookupPrefixResponse) {
     if lookup.blocks == 0 {
         output::print_line(format_args!(
@@ -162,8 +162,8 @@ async fn tokenize(chain: &mut ChainArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the exit status for a lookup: "done" if the whole prompt is cached, and otherwise "missed". Blocks after the
-/// last complete segment do not count, because nodes have them only for the end of a prompt.
+/// Returns the exit status for a lookup: "done" if the whole prompt is cached, and otherwise "missed". Blocks after the last
+/// complete segment do not count, because nodes store them only in end-of-prompt snapshots.
 fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
     let are_all_cached = longest_cached_prefix(lookup) >= lookup.blocks;
     if are_all_cached || are_all_segments_stored(lookup) { ExitStatus::Done } else { ExitStatus::Missed }
@@ -178,7 +178,7 @@ fn are_all_segments_stored(lookup: &router::LookupPrefixResponse) -> bool {
 
 /// Returns the length in blocks of the longest prefix that one worker has cached, or all nodes together.
 fn longest_cached_prefix(lookup: &router::LookupPrefixResponse) -> u32 {
-    // The figure of the disk includes the faster tiers.
+    // The disk count includes the faster tiers.
     let on_workers = lookup.workers.iter().map(|worker| worker.disk_blocks).max().unwrap_or(0);
     let on_nodes = lookup.cluster.map_or(0, |cluster| cluster.disk_blocks);
     on_workers.max(on_nodes)
@@ -187,7 +187,7 @@ fn longest_cached_prefix(lookup: &router::LookupPrefixResponse) -> u32 {
 /// Prints the first block that is not cached, with the reason if it is known.
 fn print_miss(lookup: &router::LookupPrefixResponse) {
     if let Some(miss) = &lookup.miss {
-        // If the router cannot look the blocks up on the nodes, "never stored" is only known of the engines' own caches.
+        // If the router cannot look the blocks up on the nodes, "never stored" is only known for the engines' prefix caches.
         let is_store_unknown = !lookup.layouts.is_empty() && lookup.cluster.is_none();
         if is_store_unknown && miss.reason() == router::MissReason::NeverStored {
             output::print_line(format_args!(
@@ -255,7 +255,7 @@ fn print_store(lookup: &router::LookupPrefixResponse) {
     }
 }
 
-/// Describes the size of the prompt that was looked up, as its number of blocks and their length in tokens.
+/// Describes the looked-up prompt's size: its block count and the block length in tokens.
 fn describe_request(lookup: &router::LookupPrefixResponse) -> String {
     format!("{} blocks of {} tokens", lookup.blocks, lookup.block_size)
 }
@@ -274,8 +274,8 @@ fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Ve
     })
 }
 
-/// Returns the table rows with the cached prefix of each node, and a last row for all nodes together. The column of
-/// tokens counts all blocks of the prompt on a node, also those after a missing block.
+/// Returns table rows with each node's cached prefix, and a last row for all nodes together. The token column counts all the
+/// prompt's blocks on a node, including those after a missing block.
 fn node_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
     let mut rows = Vec::new();
     for node in &lookup.nodes {

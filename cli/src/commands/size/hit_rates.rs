@@ -1,4 +1,4 @@
-//! `size` without a workload: the hit rate that the traffic of a running cluster would have with other capacities.
+//! `size` without a workload: the hit rate that a running cluster's traffic would have with other capacities.
 
 use anyhow::{Context, bail};
 use hearth_client::Client;

@@ -1,5 +1,5 @@
-//! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` is its guide.
-//! Without a workload, `hit_rates` answers from the traffic of a running cluster.
+//! `size`: the memory, disks and network that a workload needs. `docs/operations/sizing.md` is its guide. Without a workload,
+//! `hit_rates` estimates from a running cluster's traffic.
 
 mod hit_rates;
 mod model;
@@ -27,9 +27,10 @@ const SEGMENT_TOKENS: u32 = 256;
 const SEGMENT_BYTES_MAX: f64 = 32.0 * 1_024.0 * 1_024.0;
 /// The default block size of vLLM.
 const PAGE_TOKENS: u32 = 16;
-/// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (docs/internals/store.md).
+/// Fraction of a tier that holds live blocks (docs/internals/store.md).
 const FILL_RATIO: f64 = 0.93;
-/// Snapshots that a session keeps until it has been idle: the ends of its last two turns (docs/internals/snapshots.md).
+/// Snapshots that a session keeps until it has been idle: the end-of-prompt snapshots from its last two turns
+/// (docs/internals/snapshots.md).
 const HELD_SNAPSHOTS: f64 = 2.0;
 /// Part of a node's memory for blocks that the held snapshots may take.
 const HELD_SNAPSHOTS_SHARE: f64 = 0.5;
@@ -40,7 +41,7 @@ const DIRECTORY_BLOCK_BYTES: f64 = 16.0;
 /// Memory on a directory node for each block if blocks have several replicas. Each block has its own replica nodes then,
 /// and shares no run with its neighbours.
 const REPLICATED_BLOCK_BYTES: f64 = 45.0;
-/// Memory on every node for the control state of each node of the cluster.
+/// Memory that every node needs for each cluster member's control state.
 const CONTROL_NODE_BYTES: f64 = 1_024.0;
 /// Number of nodes whose connections one directory node accepts. Each opens one, and half remain for routers and clients.
 const CONNECTED_NODES_MAX: u32 = CONNECTIONS_MAX as u32 / 2;
@@ -48,8 +49,7 @@ const CONNECTED_NODES_MAX: u32 = CONNECTIONS_MAX as u32 / 2;
 const ROUTER_BLOCK_BYTES: f64 = 55.0;
 /// The default of `--router-memory`.
 const ROUTER_BYTES_MIN: u64 = 256 << 20;
-/// Largest amount of stored data that the estimate accepts: one exbibyte. Below this limit, sums of sizes cannot
-/// overflow.
+/// Maximum stored data that the estimate accepts: one exbibyte. Below this limit, size totals cannot overflow.
 const STORED_BYTES_MAX: f64 = (1u64 << 60) as f64;
 
 /// The result. All sizes from `host_capacity_bytes` on are for one node.
@@ -83,7 +83,7 @@ struct Sizing {
     directory_node_disk_bytes: u64,
     /// The limit that the cluster reaches first when nodes are added.
     next_limit: String,
-    /// The flags of nodes that may hold the directory, and those of all others.
+    /// Flags for nodes that may hold the directory, and flags for all others.
     hearthd_flags: String,
     storage_node_flags: String,
 }
@@ -93,7 +93,7 @@ struct Sizing {
 struct TokenSize {
     /// On all tensor-parallel ranks together.
     bytes: f64,
-    /// Number of ranks whose data differs. Each of them stores blocks of its own.
+    /// Number of ranks whose data differs. Each stores separate blocks.
     shards: u32,
 }
 
@@ -109,7 +109,7 @@ struct Workload {
     block_bytes: f64,
     /// Space that the store takes for a block: with its footer, in whole sectors.
     record_bytes: f64,
-    /// Share of the active sessions that is in the memory of the nodes.
+    /// Share of active sessions held in node memory.
     memory_share: f64,
     nodes: f64,
     replicas: f64,
@@ -135,8 +135,8 @@ pub(crate) fn size(format: OutputFormat, args: &SizeArgs) -> anyhow::Result<Exit
     Ok(ExitStatus::Done)
 }
 
-/// Returns the size of one token's KV cache, and the number of tensor-parallel ranks that store different parts of it.
-/// The size comes from `--model-config`, from the flags for layers and heads, or from `--bytes-per-token`.
+/// Returns the KV cache size per token, and the number of tensor-parallel ranks that store different parts of it. The size
+/// comes from `--model-config`, from the flags for layers and heads, or from `--bytes-per-token`.
 fn token_size(model: &ModelArgs) -> Result<TokenSize, BadRequest> {
     if let Some(shape) = model_shape(model)? {
         // With more ranks than heads, several ranks have the same head.
@@ -149,7 +149,7 @@ fn token_size(model: &ModelArgs) -> Result<TokenSize, BadRequest> {
     }
 }
 
-/// Returns the shape of the KV cache; `None` if the arguments give only the size of a token.
+/// Returns the KV cache shape; `None` if the arguments give only the size per token.
 fn model_shape(model: &ModelArgs) -> Result<Option<KvShape>, BadRequest> {
     if let Some(path) = &model.model_config {
         let fix = "name the config.json of a model with attention only, or pass --bytes-per-token";
@@ -175,8 +175,8 @@ fn read_model_config(path: &Path) -> Result<KvShape, String> {
 }
 
 impl Sizing {
-    /// Estimates the memory, the disk and the bandwidth that each node needs for the workload in `args`, and the flags of
-    /// `hearthd` that provide them. `token` is the size of one token's KV cache.
+    /// Estimates the memory, the disk and the bandwidth that each node needs for the workload in `args`, and the `hearthd`
+    /// flags that provide them. `token` is the KV cache size per token.
     fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
         let workload = Workload::new(token, args)?;
         let Workload { active_sessions, memory_share, nodes, replicas, .. } = workload;
@@ -199,7 +199,7 @@ impl Sizing {
         // The context grows during a session, so the mean turn loads half of it.
         let load_bytes = context_bytes / 2.0 + workload.snapshot_bytes;
         let load_rate = active_sessions * reload_share * load_bytes / f64::from(args.turn_seconds) / nodes;
-        // The engines run on the hosts of the nodes, so one node's share of the loads needs no network.
+        // The engines run on the nodes' hosts, so one node's share of the loads needs no network.
         let remote_load_rate = load_rate * (1.0 - 1.0 / nodes);
         let replication_rate = new_rate * (replicas - 1.0);
 
@@ -270,8 +270,8 @@ impl Sizing {
 }
 
 impl Workload {
-    /// Computes the size of a block, and the numbers of blocks and sessions that the workload in `args` stores. Fails if
-    /// a block or the whole workload is too large, or if there are more replicas than nodes.
+    /// Computes the block size, and how many blocks and sessions the workload in `args` stores. Fails if a block or the whole
+    /// workload is too large, or if there are more replicas than nodes.
     fn new(token: TokenSize, args: &SizeArgs) -> Result<Self, BadRequest> {
         let shards = f64::from(token.shards);
         let block_tokens = args.block_tokens.unwrap_or(segment_tokens(token));
@@ -308,8 +308,8 @@ impl Workload {
         Ok(workload)
     }
 
-    /// Returns the bytes of the snapshots that one session writes to the drives: one whenever its new blocks outweigh a
-    /// snapshot, and the last ones, but at most one for each turn.
+    /// Returns the snapshot bytes that one session writes to the drives: one whenever its new blocks outweigh a snapshot, and
+    /// the last ones, but at most one for each turn.
     fn session_snapshot_bytes(&self) -> f64 {
         if self.snapshot_bytes == 0.0 {
             return 0.0;
@@ -350,8 +350,8 @@ impl NodeCapacity {
         }
     }
 
-    /// Returns the total memory that the process of a node needs, rounded up to whole GiB. `router_bytes` and
-    /// `directory_bytes` are the memory that this node provides for the router and for its copy of the directory.
+    /// Returns the total memory that a node process needs, rounded up to whole GiB. `router_bytes` and `directory_bytes` are
+    /// the memory that this node provides for the router and for its copy of the directory.
     fn memory_bytes(&self, router_bytes: u64, directory_bytes: f64, cpu_count: u32) -> u64 {
         let plan_without_metadata = MemoryPlan::new(self.arena_bytes, 0, 0, router_bytes);
         let used_bytes = plan_without_metadata.total_bytes() as f64 + self.metadata_bytes + directory_bytes;
@@ -363,8 +363,8 @@ impl NodeCapacity {
         whole_gib(used_bytes.max(plan_at_start.total_bytes() as f64) + margin_bytes as f64)
     }
 
-    /// Returns the size of the file system that a node needs for its blocks and its metadata, in whole GiB with one GiB
-    /// to spare. `directory_bytes` is the size of the node's copy of the directory, and 0 for a storage node.
+    /// Returns the file system size that a node needs for its blocks and its metadata, in whole GiB with one GiB to spare.
+    /// `directory_bytes` is the size of the node's directory replica, and 0 for a storage node.
     fn disk_bytes(&self, directory_bytes: f64) -> u64 {
         // The metadata is on disk too.
         let used_bytes = self.nvme_bytes as f64 + 2.0 * (self.metadata_bytes + directory_bytes);
@@ -372,7 +372,7 @@ impl NodeCapacity {
         whole_gib(used_bytes * 128.0 / 127.0) + (1 << 30)
     }
 
-    /// Returns the flags of `hearthd` for these capacities, and for this memory of the router.
+    /// Returns the `hearthd` flags for these capacities and this router memory.
     fn flags(&self, router_bytes: u64) -> String {
         format!(
             "--host-capacity {}GiB --nvme-capacity {}GiB --expected-block-size {}KiB --router-memory {}MiB",
@@ -384,9 +384,8 @@ impl NodeCapacity {
     }
 }
 
-/// Returns the number of tokens in a segment that vLLM stores, if a token has this size. That is [`SEGMENT_TOKENS`], or
-/// fewer if one rank's part of the segment would exceed [`SEGMENT_BYTES_MAX`]. A segment has whole pages, and at least
-/// one.
+/// Returns the tokens per segment that vLLM stores, for this token size. That is [`SEGMENT_TOKENS`], or fewer if one rank's
+/// part of the segment would exceed [`SEGMENT_BYTES_MAX`]. A segment has whole pages, and at least one.
 fn segment_tokens(token: TokenSize) -> u32 {
     let fitting_tokens = (SEGMENT_BYTES_MAX * f64::from(token.shards) / token.bytes) as u32;
     let pages = fitting_tokens.clamp(PAGE_TOKENS, SEGMENT_TOKENS) / PAGE_TOKENS;

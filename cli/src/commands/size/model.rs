@@ -1,8 +1,8 @@
-//! The size of a model's KV cache, from its shape or from the `config.json` of Hugging Face.
+//! A model's KV cache size, from its shape or its Hugging Face `config.json`.
 
 use serde_json::Value;
 
-/// Keys that begin like this describe recurrent states or further caches, whose size depends on the engine.
+/// Keys with these prefixes describe recurrent states or additional caches, whose size depends on the engine.
 const UNSUPPORTED_KEYS: [&str; 5] =
     ["mamba_", "ssm_", "linear_", "hybrid_override_pattern", "index_head_dim"];
 /// Values of `layer_types` for layers with keys and values. Sliding windows count in full, which is an upper bound.

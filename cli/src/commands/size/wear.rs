@@ -1,4 +1,4 @@
-//! The wear of the drives of a layout, and the write budget that would limit it.
+//! Drive wear for a cluster layout, and the write budget that would limit it.
 
 use hearth_server::findings::DRIVE_WRITES_PER_DAY_MAX;
 use hearth_text::size;
@@ -7,8 +7,8 @@ use serde::Serialize;
 use super::whole_gib;
 
 const SECONDS_PER_DAY: f64 = 86_400.0;
-/// The proposed budget, in drive writes per day. A node may exceed its budget by a burst of an eighth of its capacity,
-/// and both together must stay below [`DRIVE_WRITES_PER_DAY_MAX`].
+/// The proposed budget, in drive writes per day. A node may exceed its budget by a burst of one eighth its capacity, and both
+/// together must stay below [`DRIVE_WRITES_PER_DAY_MAX`].
 const BUDGET_DRIVE_WRITES: f64 = 2.8;
 
 /// The wear of one node. One drive write is its `--nvme-capacity`, as in `hearth status`.

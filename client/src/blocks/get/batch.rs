@@ -18,8 +18,7 @@ pub(super) struct PendingBlock {
     pub(super) index: usize,
     /// The caller's buffer; `None` while a connection has it, and after it was lost with one.
     buffer: Option<BlockBuf>,
-    /// Size of the caller's buffer. A buffer that is lost with its connection is replaced by one of this
-    /// size.
+    /// Size of the caller's buffer. A buffer that is lost with its connection is replaced with one this large.
     capacity: usize,
     /// A second buffer for the same destination; `None` if the caller's buffer owns its memory.
     spare_buffer: Option<BlockBuf>,
@@ -51,8 +50,8 @@ impl Batch {
         Self { peer, incarnation, pending: Vec::new(), alternatives: Vec::new() }
     }
 
-    /// Adds a block to the batch. `others` are the other nodes that have the block. They become `alternatives` of the
-    /// batch, in favour of which a slow transfer may be abandoned.
+    /// Adds a block to the batch. `others` are the other nodes that have the block. They become the batch's `alternatives`,
+    /// for which a slow transfer may be abandoned.
     pub(super) fn push<'a>(&mut self, block: PendingBlock, others: impl Iterator<Item = &'a Arc<DataPeer>>) {
         let mut others = others.peekable();
         let is_only_replica = others.peek().is_none();
@@ -80,7 +79,7 @@ impl Batch {
         }
     }
 
-    /// Returns the size of the transfer and the location of its destination memory, by which a connection is selected.
+    /// Returns the transfer size and the destination memory's location, which determine the connection to use.
     pub(super) fn transfer_spec(&self) -> TransferSpec {
         let bytes = self.pending.iter().map(|block| block.capacity as u64).sum();
         self.peer.transfer_spec(bytes, || match self.first_buffer() {
@@ -89,7 +88,7 @@ impl Batch {
         })
     }
 
-    /// Returns a buffer of the first block. Callers assume that all blocks of the batch go to the same kind of memory.
+    /// Returns the first block's buffer. Callers assume that all blocks in the batch go to the same kind of memory.
     fn first_buffer(&self) -> Option<&BlockBuf> {
         self.pending.first()?.any_buffer()
     }
@@ -117,8 +116,8 @@ impl Batch {
         self.pending
     }
 
-    /// Splits the batch into portions, each of which is one request to the node. Over RDMA, the blocks of a portion must
-    /// fit into the registered memory that receives them. Other transports take the whole batch as one portion.
+    /// Splits the batch into portions, one per request to the node. Over RDMA, a portion's blocks must fit into the
+    /// registered memory that receives them. Other transports take the whole batch as one portion.
     pub(super) fn portions(mut self) -> impl Iterator<Item = Self> {
         let receive_bytes_max = match self.first_buffer() {
             Some(buffer) if self.peer.uses_rdma() => buffer.rdma_request_bytes_max(),
@@ -129,8 +128,8 @@ impl Batch {
     }
 }
 
-/// Splits blocks, in order, so that no portion needs more than `receive_bytes_max` bytes of receive memory. A single
-/// block that exceeds the limit forms a portion of its own.
+/// Splits blocks, in order, so that no portion needs more than `receive_bytes_max` bytes of receive memory. A single block
+/// that exceeds the limit forms its own portion.
 fn portions(pending: Vec<PendingBlock>, receive_bytes_max: usize) -> Vec<Vec<PendingBlock>> {
     let mut portions = Vec::new();
     let mut portion = Vec::new();
@@ -172,8 +171,8 @@ impl PendingBlock {
         self.buffer.as_ref().or(self.spare_buffer.as_ref())
     }
 
-    /// Returns the expected length of the block, which is the capacity of its buffer. Returns zero if the buffer accepts
-    /// blocks of any length, because the length is then unknown.
+    /// Returns the block's expected length, which is its buffer's capacity. Returns zero if the buffer accepts blocks of any
+    /// length, because the length is then unknown.
     pub(super) fn known_len(&self) -> usize {
         if self.capacity < BLOCK_BYTES_MAX { self.capacity } else { 0 }
     }
@@ -194,15 +193,15 @@ impl PendingBlock {
     /// Records why a request for the block has failed, and takes the buffer of that request back.
     pub(super) fn record_failure(&mut self, status: BlockStatus, buffer: BlockBuf) {
         self.reason = reason_of(status);
-        // A buffer loses its memory if the block was being received when the deadline passed or the connection ended.
+        // A buffer loses its memory if the block was being received when the deadline passed or the connection closed.
         let has_kept_memory = buffer.capacity() >= self.capacity;
         self.buffer = if has_kept_memory { Some(buffer) } else { None };
         self.is_stale = status == BlockStatus::Stale;
         self.has_left = status == BlockStatus::Miss;
     }
 
-    /// Whether the last request for the block has timed out or has not reached the node. It is false if the node has
-    /// answered, for example with a miss.
+    /// Whether the last request for the block timed out or did not reach the node. False if the node responded, even with a
+    /// miss.
     pub(super) fn is_lost(&self) -> bool {
         matches!(self.reason, MissReason::Deadline | MissReason::Unreachable)
     }
@@ -240,8 +239,8 @@ impl PendingBlock {
         self.tried.contains(&(replica.node, replica.incarnation))
     }
 
-    /// Whether all replicas of the block were tried, and none may be asked again. `replicas` has the known replicas of
-    /// each block, by its position in the chain.
+    /// Whether all the block's replicas were tried, and none may be asked again. `replicas` has each block's known replicas,
+    /// by chain position.
     pub(super) fn is_exhausted(&self, replicas: &BTreeMap<usize, Vec<Replica>>) -> bool {
         self.last_resorts.is_empty() && replicas[&self.index].iter().all(|replica| self.has_tried(replica))
     }
@@ -252,7 +251,7 @@ impl PendingBlock {
     }
 }
 
-/// Translates the status of a failed request into the reason of the miss that the caller sees.
+/// Translates a failed request's status into the miss reason that the caller sees.
 fn reason_of(status: BlockStatus) -> MissReason {
     match status {
         BlockStatus::Miss | BlockStatus::Stale => MissReason::NotStored,

@@ -1,7 +1,7 @@
-//! The fetch of remote blocks to the node on this host, for ranks that read the same blocks over one link (docs/internals/fabric.md).
+//! Fetching remote blocks to the local node, for ranks that read the same blocks over one link (docs/internals/fabric.md).
 //!
-//! A fetch only adds replicas to a lookup. The get that follows still knows the remote ones, and turns to them if the own
-//! node fails or has evicted a copy.
+//! A fetch only adds replicas to a lookup. The get that follows still knows the remote replicas, and falls back to them if
+//! the local node fails or has evicted a copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::health::had_time_to_answer;
 use crate::nodes::{ControlPeer, Distance, Topology};
 use crate::rpc::{PeerCaller, time_until};
 
-/// Time limit of one call. The node answers after half of it at the latest, even if its link is slow.
+/// Timeout for one call. The node responds within half this time, even if its link is slow.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Shorter delays are normal on a busy host, and must not make every rank pull the blocks over the link.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ impl LocalNodeFetcher {
         Self { config: Arc::clone(config), topology: Arc::clone(topology), peers: Arc::clone(peers) }
     }
 
-    /// Waits until the own node has the remote blocks of `lookup` or has given up on them, and adds its copies to `lookup`.
+    /// Waits until the local node has the remote blocks of `lookup` or has given up on them, and adds its copies to `lookup`.
     pub(crate) async fn fetch(
         &self,
         lookup: &mut LookupResult,
@@ -131,7 +131,8 @@ impl LocalNodeFetcher {
         Some(replica.node)
     }
 
-    /// Repeats a request while blocks are in flight, and returns the last outcomes. They are empty if the node has not answered.
+    /// Repeats a request while blocks are in flight, and returns the last outcomes. They are empty if the node did not
+    /// respond.
     async fn await_copies(
         &self,
         own_peer: &ControlPeer,
@@ -156,7 +157,7 @@ impl LocalNodeFetcher {
     }
 }
 
-/// Returns the time limit of one call of a fetch. A silent node delays a load for no longer than a stalled one.
+/// Returns the timeout for one fetch call. A silent node delays a load for no longer than a stalled one.
 fn fetch_call_timeout(stall_ms: u32) -> Duration {
     CALL_TIMEOUT.min(Duration::from_millis(stall_ms.into()))
 }

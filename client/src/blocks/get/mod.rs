@@ -1,8 +1,8 @@
 //! Reads blocks from the nodes that store them.
 //!
-//! A get runs in rounds. A block that fails on one node is requested from another replica while the deadline
-//! allows, and is reported as a miss after that. A transfer that is much slower than another replica ends early.
-//! A block that RDMA has damaged is requested again through the next path: GPUDirect, host memory, TCP.
+//! A get runs in rounds. A block that fails on one node is requested from another replica while the deadline allows, and is
+//! reported as a miss after that. A transfer that is much slower than another replica is cancelled. A block that RDMA has
+//! corrupted is requested again through the next path: GPUDirect, host memory, TCP.
 //!
 //! A round has one *batch* of blocks for each node. A batch is split into a *stripe* for each RDMA connection, and a stripe into
 //! *portions* that fit into the registered memory. Each portion is one request to the node.
@@ -36,7 +36,7 @@ pub(crate) use local_node::LocalNodeFetcher;
 use portion::PortionFetcher;
 use sources::RoundPlan;
 
-/// Maximum number of portions of one RDMA get that are in flight at a time.
+/// Maximum portions in flight for one RDMA get.
 pub(super) const PORTIONS_IN_FLIGHT: usize = 2;
 /// Time limit of a probe. It can be long enough for a very slow node, because no call waits for a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,7 +102,7 @@ pub enum GetResult {
     },
 }
 
-/// Settings of a single get call, such as its time limit.
+/// Options for a single get, such as its timeout.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GetOptions {
     /// Time limit of the call; `None` uses the client's deadline.
@@ -112,13 +112,13 @@ pub struct GetOptions {
 }
 
 impl GetOptions {
-    /// The defaults with a timeout.
+    /// Returns the default options with this timeout.
     pub fn with_timeout(timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..Self::default() }
     }
 }
 
-/// Receives each hit with the position of its block in the chain. The channel holds at most the blocks of one get.
+/// Receives each hit with its block's chain position. The channel holds at most one get's blocks.
 type HitSender = UnboundedSender<(usize, Hit)>;
 
 /// Options that all calls of one round share.
@@ -154,8 +154,8 @@ impl BlockReader {
         }
     }
 
-    /// Looks a chain up, and reads its stored prefix into new buffers of `block_bytes` each. The lookup and the get share
-    /// one timeout. Returns one result for each block of that prefix.
+    /// Looks up a chain, and reads its stored prefix into new buffers of `block_bytes` each. The lookup and the get share one
+    /// timeout. Returns one result for each block in that prefix.
     pub(crate) async fn get_chain(
         &self,
         chain: &Chain,
@@ -175,7 +175,7 @@ impl BlockReader {
         results.into_iter().flatten().collect()
     }
 
-    /// Reads `blocks`, each given by its position in the chain of `lookup`, and calls `done` once for each.
+    /// Reads `blocks`, each given by its position in the `lookup` chain, and calls `done` once for each.
     ///
     /// Each round requests every missing block from one of its replicas. A block that fails is requested from another
     /// replica in the next round, and is reported as a miss when no replica, round or time is left.
@@ -215,7 +215,7 @@ impl BlockReader {
             }
             let mut unlisted = Vec::new();
             for mut block in unavailable {
-                // The own node is paused, and its answer has left out the other replicas.
+                // The local node is paused, and its response omitted the other replicas.
                 if round_number == 1 && self.has_unlisted_replicas(lookup, block.index) {
                     block.is_stale = true;
                     unlisted.push(block);
@@ -247,7 +247,7 @@ impl BlockReader {
         Ok(())
     }
 
-    /// Whether the own node has answered for the block at `index` without the directory, which may know further replicas.
+    /// Whether the local node resolved the block at `index` without the directory, which may know more replicas.
     fn has_unlisted_replicas(&self, lookup: &LookupResult, index: usize) -> bool {
         if !lookup.prefers_local_node || !self.topology.has_several_nodes() {
             return false;
@@ -256,8 +256,8 @@ impl BlockReader {
         lookup.replicas[index].iter().any(|replica| Some(replica.node) == local_node)
     }
 
-    /// Starts a background task that reads the blocks of `probe` and discards them, only to measure the speed of their
-    /// node. The task ends after [`PROBE_TIMEOUT`] at most.
+    /// Starts a background task that reads the blocks of `probe` and discards them, only to measure their node's speed. The
+    /// task ends after [`PROBE_TIMEOUT`] at most.
     fn spawn_probe(&self, keys: &[BlockKey], probe: Batch) {
         let fetcher = Arc::clone(&self.fetcher);
         let keys = keys.to_vec();
@@ -317,8 +317,7 @@ impl BlockReader {
     }
 
     /// Requests one portion of a stripe, and returns the missing blocks. Skips the request if the round has ended or
-    /// `has_lost_portion` is set. The portions of a stripe share that flag, and a portion sets it when its transfer
-    /// fails.
+    /// `has_lost_portion` is set. A stripe's portions share that flag, and a portion sets it when its transfer fails.
     async fn fetch_or_skip_portion(
         &self,
         keys: &[BlockKey],
@@ -341,7 +340,7 @@ impl BlockReader {
     /// Repeats the lookup for the `pending` blocks whose locations are outdated, because their node has registered again
     /// or may have moved them. Updates `replicas` for the next round.
     ///
-    /// The answer replaces only the entries of the nodes that it lists, so that no untried replica is lost.
+    /// The response replaces only the entries for the nodes that it lists, so that no untried replica is lost.
     async fn refresh_stale(
         &self,
         lookup: &LookupResult,
@@ -353,7 +352,7 @@ impl BlockReader {
         let local_node = self.topology.local_node();
         let mut stale_indexes = Vec::new();
         for block in pending.iter_mut() {
-            // A lookup that prefers the own node has left out the other replicas of its blocks.
+            // A lookup that prefers the local node omits the other replicas of that node's blocks.
             let has_failed_on_local_node = lookup.prefers_local_node
                 && block.tried.last().is_some_and(|(node, _)| Some(*node) == local_node);
             // A block needs no lookup while it has another known replica.

@@ -1,4 +1,4 @@
-//! One request of a get to one node: its connection, its timeouts, and the meaning of each answer.
+//! A single get request to one node: its connection, its timeouts, and response handling.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::trace;
 /// Interval at which a transfer is compared with the rates of other replicas. A slow transfer is abandoned after a few intervals,
 /// long before its deadline.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
-/// The connect timeout is divided by this while another node has the blocks too, so that the get soon turns to that node.
+/// The connect timeout is divided by this while another node has the blocks too, so that the get quickly fails over to that
+/// node.
 const CONNECT_DIVISOR_WITH_ALTERNATIVES: u32 = 4;
 
 const _: () = assert!(
@@ -43,7 +44,7 @@ struct PortionCall<'a> {
     blocks: Vec<Option<PendingBlock>>,
     started: Instant,
     outcome: CallOutcome,
-    /// True if the call has ended early, because another replica is much faster.
+    /// True if the call was cancelled because another replica is much faster.
     is_abandoned: bool,
     /// True if a block has arrived corrupt, and the RDMA connection is suspected.
     has_rdma_corrupted: bool,
@@ -69,8 +70,8 @@ impl PortionFetcher {
         }
     }
 
-    /// Requests a portion of blocks from its node in one call. Sends hits to `hits` as they arrive, and returns the
-    /// missing blocks, each with the reason of its failure. Records the speed and the health of the node.
+    /// Requests a portion of blocks from its node in one call. Sends hits to `hits` as they arrive, and returns the missing
+    /// blocks, each with its failure reason. Records the node's speed and health.
     pub(super) async fn fetch_portion(
         &self,
         keys: &[BlockKey],
@@ -140,16 +141,16 @@ impl PortionFetcher {
 }
 
 impl PortionCall<'_> {
-    /// Passes arriving blocks to the caller until all have completed. Ends early if an RDMA connection stays silent, or
-    /// if one of the `alternatives`, the other nodes with these blocks, is much faster than this transfer.
+    /// Passes arriving blocks to the caller until all have completed. Returns early if an RDMA connection stays silent, or if
+    /// one of the `alternatives`, the other nodes with these blocks, is much faster than this transfer.
     async fn receive(
         &mut self,
         completions: &mut GetStream,
         measured: &mut MeasuredTransfer<'_>,
         alternatives: &[Arc<DataPeer>],
     ) {
-        // If RDMA delivers nothing for half of the round's time, the call ends, and the next round requests the missing
-        // blocks over TCP. Silence during a very short timeout proves no failure.
+        // If RDMA delivers nothing for half the round's time, the call is cancelled, and the next round requests the missing
+        // blocks over TCP. Silence during a very short timeout does not prove a failure.
         let idle_timeout = halfway_to(self.round.until).saturating_duration_since(self.started);
         let is_timeout_long_enough = had_time_to_answer(self.started, self.started + idle_timeout);
         let ends_when_idle = self.uses_rdma() && !self.round.is_last && is_timeout_long_enough;
@@ -186,7 +187,7 @@ impl PortionCall<'_> {
     /// Passes a block that has arrived to the caller, or records why it has not.
     fn handle_completion(&mut self, completion: GetCompletion, measured: &mut MeasuredTransfer<'_>) {
         let Some(slot) = self.blocks.get_mut(completion.index as usize) else { return };
-        // The call has the best outcome of its blocks, because a single answer shows that the node works.
+        // The call has the best outcome of its blocks, because a single response shows that the node works.
         self.outcome = self.outcome.max(CallOutcome::from_result(&completion.result));
         let metadata = match completion.result {
             Ok(metadata) => metadata,
@@ -226,8 +227,8 @@ impl PortionCall<'_> {
         block.record_failure(status, completion.buffer);
     }
 
-    /// Ends the call, and returns the blocks that have not arrived. Records the outcome in the health of the node, unless
-    /// the call was abandoned for a faster replica.
+    /// Finishes the call, and returns the blocks that have not arrived. Records the outcome in the node's health, unless the
+    /// call was abandoned for a faster replica.
     fn finish(mut self) -> Vec<PendingBlock> {
         let has_delivered = self.blocks.iter().any(Option::is_none);
         let mut missing: Vec<PendingBlock> = std::mem::take(&mut self.blocks).into_iter().flatten().collect();
@@ -250,8 +251,8 @@ impl PortionCall<'_> {
         }
 
         self.record_health();
-        // If no block has arrived in time, one of them is remembered. The breaker of the store requests that block again
-        // to find out whether the node has recovered.
+        // If no block has arrived in time, one of them is remembered. The store breaker requests that block again to find out
+        // whether the node has recovered.
         if has_delivered {
             self.peer.clear_late_blocks();
         } else if let Some(block) = missing.first()
@@ -263,7 +264,7 @@ impl PortionCall<'_> {
         missing
     }
 
-    /// Records the outcome in the health of the node, or of its RDMA route. A block that RDMA has corrupted counts as a
+    /// Records the outcome in the node's or the RDMA route's health. A block that RDMA has corrupted counts as a
     /// disconnection, so that the route is paused.
     fn record_health(&mut self) {
         // An RDMA connection may have closed after it delivered some blocks.
@@ -281,7 +282,7 @@ impl PortionCall<'_> {
         self.peer.record_call(self.connection.endpoint(), self.outcome, self.started, self.round.until);
     }
 
-    /// Whether the call has timed out through the fault of the node, and not of RDMA or of a very short timeout.
+    /// Whether the call timed out because of the node, rather than RDMA or a very short timeout.
     fn was_late(&self) -> bool {
         self.outcome == CallOutcome::Timeout
             && !self.uses_rdma()
@@ -293,8 +294,8 @@ impl PortionCall<'_> {
     }
 }
 
-/// Returns the items of a get request to `peer`, one for each of the `blocks`. The buffers move from the blocks into the
-/// items. `keys` are those of the whole chain.
+/// Returns the items of a get request to `peer`, one per entry in `blocks`. The buffers move from the blocks into the items.
+/// `keys` covers the whole chain.
 fn take_get_items(blocks: &mut [PendingBlock], keys: &[BlockKey], peer: &DataPeer) -> Vec<GetItem> {
     let mut items = Vec::with_capacity(blocks.len());
     for block in blocks {

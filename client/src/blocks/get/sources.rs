@@ -1,4 +1,4 @@
-//! The choice of the node for each block of a get, and the measurement of the transfers on which that choice depends.
+//! Replica selection for each block in a get, and the transfer measurements that drive it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) struct RoundPlan {
     pub(super) probes: Vec<Batch>,
 }
 
-/// The nodes that a round has examined. Each is examined once, because at the end of a pause a node admits only one call.
+/// The nodes that a round has examined. Each is examined once, because a node admits only one call when its pause expires.
 #[derive(Default)]
 struct RoundNodes {
     reachable: BTreeMap<NodeId, ReachableNode>,
@@ -152,8 +152,7 @@ impl RoundNodes {
         }
     }
 
-    /// Returns what the choice among replicas needs to know about one of them. The node of the replica must have been
-    /// examined and found reachable.
+    /// Returns what replica selection needs to know about one replica. Its node must have been examined and found reachable.
     fn source(&self, replica: &Replica) -> ReadSource {
         let is_on_disk = replica.tier > Tier::Host;
         ReadSource { is_on_disk, ..self.reachable[&replica.node].source }
@@ -164,7 +163,7 @@ impl RoundNodes {
         &self.reachable[&node].peer
     }
 
-    /// Returns the block services of the nodes of `replicas`, without the node `except`. All these nodes must be
+    /// Returns the block services of the nodes that hold `replicas`, excluding the node `except`. All these nodes must be
     /// reachable.
     fn other_peers(&self, replicas: &[Replica], except: NodeId) -> impl Iterator<Item = &Arc<DataPeer>> {
         let others = replicas.iter().filter(move |replica| replica.node != except);
@@ -180,8 +179,8 @@ impl RoundNodes {
 }
 
 impl RoundProbes {
-    /// Adds a block to the probe that measures the node of `replica`. Does nothing if the node needs no measurement yet,
-    /// or if its probe is large enough. The probe reads into a buffer of its own. `alternatives` are the other nodes with
+    /// Adds a block to the probe that measures the node that holds `replica`. Does nothing if the node needs no measurement
+    /// yet, or if its probe is large enough. The probe reads into a separate buffer. `alternatives` are the other nodes with
     /// the block.
     fn add<'a>(
         &mut self,
@@ -275,8 +274,8 @@ impl<'a> MeasuredTransfer<'a> {
         self.failed_checks >= FAILED_CHECKS_MAX
     }
 
-    /// Ends the measurement, and records the rate in the speed of the node. If no bytes have arrived, the rate is
-    /// recorded only if the transfer `has_stalled`, because misses do not show that a node is slow.
+    /// Finishes the measurement, and records the rate in the node's speed. If no bytes have arrived, the rate is recorded
+    /// only if the transfer `has_stalled`, because misses do not show that a node is slow.
     pub(super) fn end(self, has_stalled: bool) {
         let mut speed = self.peer.lock_speed();
         let bytes = speed.delivered_bytes - self.delivered_bytes_before;

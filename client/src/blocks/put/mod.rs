@@ -1,14 +1,14 @@
-//! The put of blocks: its lookup, the nodes that receive the blocks, and the further nodes after failures.
+//! Block writes: the put's lookup, target node selection, and failover to other nodes.
 //!
-//! New blocks go to the caller's own node, except for those that it has no space for. A block that is already stored stays on
-//! its node and keeps its bytes. GPUs do not repeat their rounding, so a write to a second node would give readers two
-//! versions of one key.
+//! New blocks go to the local node, except for those that it has no space for. A block that is already stored stays on its
+//! node and keeps its bytes. GPU rounding is not reproducible, so a write to a second node would give readers two versions of
+//! one key.
 //!
 //! | Round trip | What is sent |
 //! |---|---|
-//! | 1 | a lookup, unless the blocks were just missed and fit on the own node (`RecentMisses`) |
-//! | 2 | one call to each node that `split` has chosen, all at once (`node_call`) |
-//! | further ones | blocks that have failed, to one node after the other |
+//! | 1 | a lookup, unless the blocks were just missed and fit on the local node (`RecentMisses`) |
+//! | 2 | one call to each node that `split` has chosen, concurrently (`node_call`) |
+//! | later ones | failed blocks, to one node at a time |
 
 mod node_call;
 mod split;
@@ -33,11 +33,11 @@ use crate::trace::{self, with_trace};
 use node_call::{NodeCall, UnacknowledgedBlock};
 use split::{BlockDestination, PutNodes, split_put};
 
-/// A request without payloads, such as the lookup, takes at most 1/N of the time of a put, where N is this value. The
-/// remaining time is enough to store the blocks if a node does not answer.
+/// A request without payloads, such as the lookup, takes at most 1/N of the put's time, where N is this value. The remaining
+/// time is enough to store the blocks if a node does not respond.
 const QUERY_TIME_DIVISOR: usize = 4;
-/// Nodes with free space that receive failed blocks. The last attempt remains for the own node, which stores every block by
-/// evicting others.
+/// Nodes with free space that receive failed blocks. The last attempt is reserved for the local node, which stores every
+/// block by evicting others.
 const SPARE_NODES_MAX: usize = CALL_ATTEMPTS_MAX as usize - 1;
 
 /// One block to store.
@@ -61,7 +61,7 @@ impl PutBlock {
     }
 }
 
-/// Settings of a single put call, such as the acknowledgement that it waits for.
+/// Options for a single put, such as the acknowledgement that it waits for.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PutOptions {
     /// The acknowledgement that the put waits for.
@@ -132,7 +132,7 @@ impl BlockWriter {
         }
     }
 
-    /// Stores blocks of a chain, and returns their results in the order of `blocks`.
+    /// Stores blocks from a chain, and returns their results in `blocks` order.
     pub(crate) async fn put(
         &self,
         chain: &Chain,
@@ -273,7 +273,7 @@ impl BlockWriter {
     }
 
     /// Returns the usable parts of the lookup's overflow, which names other nodes for the bytes that do not fit on the
-    /// answering node. A part is usable if its node is up, is not slow, and can give the requested acknowledgement.
+    /// responding node. A part is usable if its node is up, is not slow, and can give the requested acknowledgement.
     fn usable_overflow(&self, put: &PutCall<'_>, lookup: &LookupResult) -> Vec<v1::PutOverflow> {
         // New blocks go to the first target, so an overflow that another node has computed for itself does not apply.
         let is_from_first = lookup.source().is_some_and(|source| source.node == put.targets[0].node);
@@ -299,7 +299,7 @@ impl BlockWriter {
     }
 }
 
-/// The nodes to which the blocks of a put are sent. All of them are targets of the put.
+/// The nodes that receive a put's blocks. All are put targets.
 #[derive(Default)]
 struct PutPlan {
     blocks_by_node: BTreeMap<NodeId, Vec<UnacknowledgedBlock>>,
@@ -344,8 +344,8 @@ struct PutCall<'a> {
 }
 
 impl PutCall<'_> {
-    /// Calls all nodes of the plan concurrently, and then sends the blocks that have failed to other nodes. Reports each
-    /// stored block at once. Returns the blocks without a final result, which the caller must report.
+    /// Calls all planned nodes concurrently, and then sends the blocks that have failed to other nodes. Reports each stored
+    /// block immediately. Returns the blocks without a final result, which the caller must report.
     async fn execute(&self, plan: PutPlan) -> Vec<UnacknowledgedBlock> {
         let mut calls = Vec::new();
         for (&node, blocks) in &plan.blocks_by_node {
@@ -380,8 +380,8 @@ impl PutCall<'_> {
         self.retry(pending, &plan.spare_nodes, &failed_nodes).await
     }
 
-    /// Prepares the call that sends `blocks` to a node of the plan. The deadline of the call depends on the role of the
-    /// node, and leaves time for other nodes in case it fails.
+    /// Prepares the call that sends `blocks` to a planned node. The call's deadline depends on the node's role, and leaves
+    /// time for other nodes in case it fails.
     fn planned_call(&self, node: NodeId, blocks: &[UnacknowledgedBlock]) -> NodeCall<'_> {
         let peer = self.target(node).expect("a plan names only targets");
         if node == self.targets[0].node {
@@ -391,8 +391,8 @@ impl PutCall<'_> {
         }
         let is_overflow = blocks.iter().any(|block| !block.is_listed);
         if is_overflow {
-            // This node takes new blocks for which the first target lacks space. If it is slow, half of the time remains
-            // to store them elsewhere.
+            // This node takes new blocks for which the first target has no space. If it is slow, half the time remains to
+            // store them elsewhere.
             return NodeCall { put: self, peer, deadline: halfway_to(self.deadline), time_shares: 2 };
         }
 
@@ -439,8 +439,8 @@ impl PutCall<'_> {
         pending
     }
 
-    /// Returns the nodes for a retry in the order of the attempts: up to [`SPARE_NODES_MAX`] of the `spare_nodes`, and
-    /// then the other targets. The `failed_nodes` are left out.
+    /// Returns the nodes for a retry in attempt order: up to [`SPARE_NODES_MAX`] of the `spare_nodes`, and then the other
+    /// targets. The `failed_nodes` are left out.
     fn retry_peers(&self, spare_nodes: &[NodeId], failed_nodes: &[NodeId]) -> Vec<&Arc<DataPeer>> {
         let usable_spares = spare_nodes.iter().copied().filter(|node| !failed_nodes.contains(node));
         let spares: Vec<NodeId> = usable_spares.take(SPARE_NODES_MAX).collect();
@@ -453,7 +453,7 @@ impl PutCall<'_> {
         peers
     }
 
-    /// Returns the block service of a node; `None` unless the node is a target of this put.
+    /// Returns a node's block service; `None` unless the node is a target of this put.
     fn target(&self, node: NodeId) -> Option<&Arc<DataPeer>> {
         self.targets.iter().find(|peer| peer.node == node)
     }
@@ -465,9 +465,9 @@ impl PutCall<'_> {
     }
 }
 
-/// Returns the deadline of a request without payloads, such as the lookup, within a put that ends at `deadline`. It is
-/// early, so that a silent node leaves enough time to store the blocks. `attempts` is the number of nodes that may be
-/// asked one after the other, and that share the time.
+/// Returns the deadline for a request without payloads, such as the lookup, within a put that ends at `deadline`. It is
+/// early, so that a silent node leaves enough time to store the blocks. `attempts` is the number of nodes that may be tried
+/// sequentially, and that share the time.
 fn query_deadline(config: &ClientConfig, deadline: Instant, attempts: u32) -> Instant {
     attempt_deadline(deadline, QUERY_TIME_DIVISOR).min(Instant::now() + config.put_query_timeout * attempts)
 }
@@ -491,7 +491,7 @@ fn check_block(chain: &Chain, block: &PutBlock) -> Result<(), RequestError> {
 mod tests {
     use super::*;
 
-    /// Only the first node's answer has the overflow. Without it, a full node evicts blocks for the put.
+    /// Only the first node's response has the overflow. Without it, a full node evicts blocks for the put.
     #[test]
     fn the_first_node_has_the_whole_query_time_for_the_lookup_of_a_long_put() {
         let config = ClientConfig::new(["127.0.0.1:1"]);

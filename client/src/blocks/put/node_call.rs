@@ -1,4 +1,4 @@
-//! The part of a put that goes to one node: its connections, its timeouts, and the meaning of each answer.
+//! The part of a put that goes to one node: its connections, its timeouts, and response handling.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl UnacknowledgedBlock {
 pub(super) struct NodeCallOutcome {
     /// The blocks without a final result.
     pub(super) pending: Vec<UnacknowledgedBlock>,
-    /// True if the node has refused a block or has not answered. The miss of a listed block is no failure.
+    /// True if the node refused a block or did not respond. A miss on a listed block is not a failure.
     pub(super) has_failed: bool,
     /// True if an RDMA connection has failed, which does not count against the node.
     has_lost_rdma: bool,
@@ -52,7 +52,7 @@ pub(super) struct NodeCallOutcome {
 pub(super) struct NodeCall<'a> {
     pub(super) put: &'a PutCall<'a>,
     pub(super) peer: &'a Arc<DataPeer>,
-    /// The end of the call, even if acknowledgements still arrive.
+    /// When the call stops, even if acknowledgements are still arriving.
     pub(super) deadline: Instant,
     /// Number of nodes that share the time until `deadline`, including this one. The call ends when the node has been
     /// silent for its share.
@@ -64,7 +64,7 @@ impl NodeCall<'_> {
     /// has the other blocks. Returns `None`, without sending anything, if the node is paused or no time is left.
     pub(super) async fn send(&self, blocks: &[UnacknowledgedBlock]) -> Option<NodeCallOutcome> {
         let now = Instant::now();
-        // Checked directly before the call: at the end of a pause, the breaker admits only one call.
+        // Checked right before the call: when a pause expires, the breaker admits only one call.
         if now >= self.deadline || !self.peer.admits(now) {
             return None;
         }
@@ -76,7 +76,7 @@ impl NodeCall<'_> {
         Some(outcome)
     }
 
-    /// Returns the outcome of unsent blocks if the whole put has no time left. That is a timeout, and no fault of the node.
+    /// Returns the outcome of unsent blocks if the whole put has no time left. That is a timeout, and not the node's fault.
     pub(super) fn outcome_if_late(&self, blocks: &[UnacknowledgedBlock]) -> Option<NodeCallOutcome> {
         let pending =
             blocks.iter().map(|&block| UnacknowledgedBlock { reason: NotStoredReason::Unknown, ..block });
@@ -105,7 +105,7 @@ impl NodeCall<'_> {
     /// Sends blocks over one connection, and handles each acknowledgement as it arrives. Stops waiting when the node has
     /// been silent for its share of the time, so that other nodes can still be tried.
     ///
-    /// Records the result in the health of the node. The outcome has the blocks without a final result.
+    /// Records the result in the node's health. The outcome has the blocks without a final result.
     async fn send_stripe(&self, blocks: Vec<UnacknowledgedBlock>) -> NodeCallOutcome {
         let connect_deadline = attempt_deadline(self.deadline, self.time_shares);
         let connected =
@@ -153,7 +153,7 @@ impl NodeCall<'_> {
         }
 
         if health == CallOutcome::Timeout && connection.has_deferred_put(started) {
-            // The node answers and only its disk is slow, so gets must not avoid it.
+            // The node responds and only its disk is slow, so gets must not avoid it.
             health = CallOutcome::Answered;
         }
         if uses_rdma && connection.is_closed() {
@@ -165,8 +165,8 @@ impl NodeCall<'_> {
         outcome
     }
 
-    /// Handles the node's answer for one block. A final result is reported to the caller of the put. Otherwise the block
-    /// is added to `outcome.pending`, so that another node can be tried.
+    /// Handles the node's response for one block. A final result is reported to the put's caller. Otherwise the block is
+    /// added to `outcome.pending`, so that another node can be tried.
     fn handle_answer(
         &self,
         block: UnacknowledgedBlock,
@@ -177,14 +177,14 @@ impl NodeCall<'_> {
             Ok(PutAck { existed, .. }) => {
                 self.put.report(block.position, PutResult::Stored { node: self.peer.node, existed });
             }
-            // `BadRequest` means that the key is revoked, or stored with another length. That is final, because a second
-            // node must not store the block. A new block of a durable put is retried, because a node without a disk gives
-            // the same answer.
+            // `BadRequest` means that the key is revoked, or stored with another length. That is final, because a second node
+            // must not store the block. A new block in a durable put is retried, because a node without a disk returns the
+            // same status.
             Err(BlockStatus::BadRequest) if block.is_listed || self.put.ack == AckLevel::Host => {
                 self.put.report(block.position, PutResult::NotStored(NotStoredReason::Failed));
             }
-            // The node no longer has the block that the directory lists there. That is no failure, and the retry sends
-            // the payload.
+            // The node no longer has the block that the directory lists there. That is not a failure, and the retry sends the
+            // payload.
             Err(BlockStatus::Miss) if block.is_listed => outcome.pending.push(block),
             Err(status) => {
                 outcome.pending.push(UnacknowledgedBlock { reason: reason_of(status), ..block });

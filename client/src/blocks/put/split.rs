@@ -1,4 +1,4 @@
-//! The choice of a node for each block of a put. Pure.
+//! Node selection for each block in a put. Pure.
 
 use hearth_proto::{NodeId, v1};
 
@@ -23,7 +23,7 @@ pub(super) struct PutNodes<'a> {
     pub(super) overflow: &'a [v1::PutOverflow],
 }
 
-/// Returns the destination of each block. `payload_lens` and `replicas` have one entry per block, in chain order.
+/// Returns each block's destination. `payload_lens` and `replicas` have one entry per block, in chain order.
 ///
 /// A block with a replica on one of `nodes.replica_nodes` goes to that node. New blocks go to `nodes.first`, except for
 /// the bytes that `nodes.overflow` assigns to other nodes. These are taken from the end of the chain, because a block is

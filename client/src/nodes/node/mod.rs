@@ -29,8 +29,8 @@ pub(crate) use rdma_connections::rdma_routes;
 
 /// Interval at which calls over the network look for the node's socket on this host. Each look costs a task and a system call.
 const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Limit of TCP connections to one node. With several, a small get does not wait behind all blocks of a large one. More
-/// than four did not shorten it further.
+/// Maximum TCP connections per node. With several, a small get does not wait behind all blocks of a large one. More than four
+/// did not shorten it further.
 const TCP_CONNECTIONS_MAX: usize = 4;
 /// An RDMA connection may be idle this many times as long as an extra TCP connection, which is 30 s by default. It occupies
 /// a queue pair and half a MiB of locked memory at both ends, but its replacement delays a call.
@@ -98,7 +98,7 @@ impl DataPeer {
         }
     }
 
-    /// Returns a copy of the measurements of this node's transfers.
+    /// Returns a copy of this node's transfer measurements.
     pub(crate) fn speed(&self) -> NodeSpeed {
         *self.speed.lock()
     }
@@ -114,21 +114,21 @@ impl DataPeer {
         self.rails.lock().update_addresses(addresses);
     }
 
-    /// Whether a call may be sent now. At the end of a pause, only one call is admitted.
+    /// Whether a call may be sent now. When a pause expires, only one call is admitted.
     pub(crate) fn admits(&self, now: Instant) -> bool {
         self.health.admits(now)
     }
 
-    /// Records the outcome of a call over `endpoint` in the health of the node or of its RDMA route. The call began at
-    /// `started`, and had the deadline `until`. A timeout is ignored if that time was too short for an answer.
+    /// Records the outcome of a call over `endpoint` in the node's or the RDMA route's health. The call started at `started`,
+    /// and had the deadline `until`. A timeout is ignored if that time was too short for a response.
     ///
     /// After a timeout the node is paused and then reconnected, because the client cannot distinguish a slow
     /// node from a connection that loses packets. A closed connection does not count against the node while
     /// others are open.
     ///
-    /// An RDMA failure does not count against the node either: the call can be repeated at once over TCP. All
-    /// connections of the transport are dropped, because the same cause may have broken them all, and calls
-    /// use TCP until RDMA is connected again.
+    /// An RDMA failure does not count against the node either: the call can be retried immediately over TCP. All the
+    /// transport's connections are dropped, because the same cause may have broken them all, and calls use TCP until RDMA is
+    /// connected again.
     pub(crate) fn record_call(
         &self,
         endpoint: &TransportEndpoint,
@@ -167,8 +167,8 @@ impl DataPeer {
         *self.damaged_block.lock() == Some(key)
     }
 
-    /// Records one block of a get of which no block has arrived in time. The breaker of the store requests that block
-    /// again to check whether the node has recovered.
+    /// Records one block from a get in which no block arrived in time. The store breaker requests that block again to check
+    /// whether the node has recovered.
     pub(crate) fn record_late_block(&self, late_block: LateBlock) {
         self.late_blocks.lock().record(late_block, Instant::now());
     }
@@ -227,8 +227,8 @@ impl DataPeer {
         let _left_to_a_call = self.connect_unless_connected(config, TransferSpec::default(), deadline).await;
     }
 
-    /// Describes a transfer of `bytes`, for the selection of its connection. `locality` finds out where the caller's
-    /// memory is, and is called only if the selection depends on that.
+    /// Describes a transfer of `bytes`, for connection selection. `locality` finds out where the caller's memory is, and is
+    /// called only if the selection depends on that.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
         let needs_locality = self.connections.lock().depends_on_locality();
         let locality = if needs_locality { locality() } else { Locality::default() };
@@ -251,7 +251,7 @@ impl DataPeer {
         connections.uses_rdma() || is_connecting || will_connect
     }
 
-    /// Whether each GPU of this host reaches the node, which is on another host, through a NIC of its own.
+    /// Whether each GPU on this host has a dedicated NIC for reaching the node, which is on another host.
     pub(crate) fn has_nic_for_each_gpu(&self, config: &ClientConfig) -> bool {
         self.refresh_rdma_routes(config, &config.memory.gpu_localities(), false, Instant::now());
         self.rails.lock().has_nic_for_each_gpu()
@@ -263,7 +263,7 @@ impl DataPeer {
     }
 
     /// Connects to a node that has no open connection, by `deadline` and within the connect timeout. A failure pauses the
-    /// node, unless the time was too short for an answer or another call has connected meanwhile.
+    /// node, unless the time was too short for a response or another call has connected meanwhile.
     ///
     /// The attempt continues if the call is cancelled. An engine cancels a load that has made no progress, so it would
     /// otherwise never reach a node whose handshake takes longer than that.
@@ -303,8 +303,8 @@ impl DataPeer {
         Err(self.health.failure(cause))
     }
 
-    /// Opens a shared-memory or TCP connection, adds it to the pool, and leases it. Concurrent calls take turns, and a
-    /// call that finds a connection at its turn uses that one instead.
+    /// Opens a shared-memory or TCP connection, adds it to the pool, and leases it. Concurrent calls are serialized, and a
+    /// call that then finds an open connection uses it instead.
     async fn connect_unless_connected(
         &self,
         config: &ClientConfig,
@@ -421,7 +421,7 @@ impl DataPeer {
     }
 }
 
-/// Returns whether a node's socket exists. Logs once if this process may not look into its folder.
+/// Returns whether a node's socket exists. Logs once if this process may not access its directory.
 fn is_visible(socket: &Path) -> bool {
     static WARNING: Once = Once::new();
     match socket.try_exists() {

@@ -16,8 +16,8 @@ use crate::health::FailureCause;
 const RDMA_WAIT_DIVISOR: u32 = 20;
 
 impl DataPeer {
-    /// Opens, in the background, the RDMA connections to this node that are missing. Each *rail* is one route: a pair of a
-    /// local device and a device of the node. Calls in flight on TCP finish there.
+    /// Opens, in the background, the RDMA connections to this node that are missing. Each *rail* is one route: a local device
+    /// paired with a device on the node. Calls in flight on TCP finish there.
     pub(super) fn connect_rdma(self: &Arc<Self>, config: &ClientConfig) {
         if config.rdma == RdmaDevices::Off || !self.rails.lock().has_addresses() {
             return;
@@ -72,8 +72,8 @@ impl DataPeer {
         }
     }
 
-    /// Handles the end of an attempt to connect over an RDMA route. A new connection joins the pool, and a failure pauses
-    /// the route. In both cases, the calls that wait for the attempt are woken.
+    /// Handles a finished connection attempt on an RDMA route. A new connection joins the pool, and a failure pauses the
+    /// route. In both cases, the calls that wait for the attempt are woken.
     fn finish_rdma_attempt(
         self: &Arc<Self>,
         route: &RdmaRoute,
@@ -130,7 +130,7 @@ impl DataPeer {
     /// Connecting takes milliseconds. Without the wait, the first load from each node would pass through TCP and a CPU, and so
     /// would the first one after an idle period.
     pub(super) async fn wait_for_rdma(&self, deadline: Instant) {
-        // The future exists before the check, so that it cannot miss the end of the attempt.
+        // The future exists before the check, so that it cannot miss the attempt's completion.
         let attempt_ended = self.rdma_attempt_ended.notified();
         let Some(attempt_started) = self.rails.lock().promising_attempt() else { return };
 

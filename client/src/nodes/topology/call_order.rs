@@ -8,7 +8,7 @@ use crate::nodes::node::ControlPeer;
 /// Number of nodes besides the seeds that a client asks.
 pub(super) const FALLBACK_NODES_MAX: usize = 16;
 
-/// A node that answers but is detached from its cluster, and the node that the client asks in its place.
+/// A node that responds but is detached from its cluster, and the node that the client calls instead.
 #[derive(Clone)]
 pub(crate) struct Failover {
     pub(crate) detached: Arc<ControlPeer>,
@@ -16,11 +16,11 @@ pub(crate) struct Failover {
 }
 
 impl Topology {
-    /// Returns the gRPC services to call, in the order of the attempts: the substitute for a detached node if there is
-    /// one, the node of this host, the seeds, and then other nodes that are up.
+    /// Returns the gRPC services to call, in attempt order: the substitute for a detached node if there is one, the node on
+    /// this host, the seeds, and then other nodes that are up.
     ///
-    /// In a large cluster each client has its own random selection of other nodes, so that the clients of a failed seed
-    /// do not all turn to the same node.
+    /// In a large cluster each client has its own random selection of other nodes, so that a failed seed's clients do not all
+    /// fail over to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read();
         let mut control_peers = self.seeds.clone();
@@ -45,7 +45,7 @@ impl Topology {
         self.known.read().failover.clone()
     }
 
-    /// Makes calls go to the substitute of `failover` first. `None` restores the normal order of the nodes.
+    /// Makes calls go to the substitute of `failover` first. `None` restores the normal node order.
     pub(crate) fn set_failover(&self, failover: Option<Failover>) {
         self.known.write().failover = failover;
     }

@@ -16,13 +16,13 @@ struct MeasuredNode<'a> {
 }
 
 impl Topology {
-    /// The distance of a node. The client is in the zone of its local node.
+    /// Returns a node's distance from the client, which is in its local node's zone.
     pub(crate) fn distance(&self, node: NodeId) -> Distance {
         self.known.read().distance(node)
     }
 
-    /// Returns the ids of up to [`SLOW_NODES_MAX`] nodes on other hosts that deliver blocks much more slowly than the
-    /// fastest node of their zone. Lookups report these nodes, and puts direct no overflow to them.
+    /// Returns the ids of up to [`SLOW_NODES_MAX`] nodes on other hosts that deliver blocks much more slowly than the fastest
+    /// node in their zone. Lookups report these nodes, and puts direct no overflow to them.
     pub(crate) fn slow_nodes(&self, now: Instant) -> Vec<u64> {
         let known = self.known.read();
         let mut measured = known.measured_remote_nodes();
@@ -77,7 +77,7 @@ impl KnownNodes {
         if self.is_local_on_host {
             return true;
         }
-        // The socket of a node may appear after the last choice of the local node.
+        // A node's socket may appear after the local node was last chosen.
         self.nodes.get(&local_node).is_some_and(|node| node.data_peer.uses_shm())
     }
 

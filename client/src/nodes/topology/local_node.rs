@@ -17,7 +17,7 @@ impl Topology {
         self.known.read().local_node
     }
 
-    /// Records that `node` has answered a call at the address of `answered_by`, so that errors can name the node. If that
+    /// Records that `node` responded to a call at the address of `answered_by`, so that errors can name the node. If that
     /// address is the first seed, the client chooses its local node again.
     pub(crate) fn set_answering_node(&self, answered_by: &ControlPeer, node: NodeId) {
         // A seed may have another address than its node advertises.
@@ -37,8 +37,8 @@ impl Topology {
         }
     }
 
-    /// Chooses the node that stores the client's new blocks, whatever the order of the seeds. That is a node on this host,
-    /// or on a host without one the node at the first seed. The caller repeats the call after each new list of nodes.
+    /// Chooses the node that stores the client's new blocks, regardless of seed order. That is a node on this host, or on a
+    /// host without one the node at the first seed. The caller repeats the call after each new node list.
     pub(crate) fn choose_local_node(&self) {
         let node_on_host = self.find_node_on_host(&self.known.read());
         let mut known = self.known.write();
@@ -51,7 +51,7 @@ impl Topology {
         };
     }
 
-    /// Records that a node on this host has answered in place of absent seeds.
+    /// Records that a node on this host responded in place of absent seeds.
     pub(crate) fn set_substitute_seed(&self, node: NodeId) {
         self.known.write().substitute_seed_node = Some(node);
     }

@@ -25,29 +25,29 @@ pub use local_node::is_own_address;
 
 /// Age after which the list of nodes is refreshed, so that puts find new nodes and avoid draining ones.
 const REFRESH_AFTER: Duration = Duration::from_secs(2);
-/// In a large cluster the list is refreshed only after this time for each of its nodes, so that the work per second does not grow
-/// with the cluster. Gets do not depend on the refresh, because the answer to a lookup describes its nodes.
+/// In a large cluster the list is refreshed only after this time per node, so that the work per second does not grow with the
+/// cluster. Gets do not depend on the refresh, because a lookup response describes its nodes.
 const REFRESH_AFTER_PER_NODE: Duration = Duration::from_millis(20);
 
 /// The known nodes and their connections, at most [`NODES_MAX`].
 pub(crate) struct Topology {
     seeds: Vec<Arc<ControlPeer>>,
     tls: Option<Tls>,
-    /// The folder with the sockets of the nodes on this host.
+    /// The socket directory for nodes on this host.
     socket_dir: Option<PathBuf>,
     known: RwLock<KnownNodes>,
-    /// Begins at a random value, so that clients prefer different replicas among equal ones.
+    /// Starts at a random value, so that clients prefer different replicas among equal ones.
     rotations: AtomicUsize,
 }
 
 #[derive(Default)]
 struct KnownNodes {
-    /// The configured cluster, or the one that has answered first.
+    /// The configured cluster, or the one that responded first.
     cluster: Option<ClusterLabel>,
     nodes: BTreeMap<NodeId, KnownNode>,
-    /// The node that has answered at the first seed address.
+    /// The node that responded at the first seed address.
     first_seed_node: Option<NodeId>,
-    /// The node on this host that has answered in place of absent seeds.
+    /// The node on this host that responded in place of absent seeds.
     substitute_seed_node: Option<NodeId>,
     /// The node that is preferred for puts: one on this host, or else `first_seed_node`.
     local_node: Option<NodeId>,
@@ -73,7 +73,7 @@ struct KnownNode {
 }
 
 impl Topology {
-    /// Creates the topology of a client that knows only its `seeds`, which are the peers for the seeds of `config`.
+    /// Creates the topology of a client that knows only its `seeds`, which are the peers for the seeds in `config`.
     pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, config: &ClientConfig) -> Self {
         let cluster = config.cluster.map(|id| ClusterLabel { id, name: ClusterName::default() });
         let random_byte = uuid::Uuid::new_v4().as_bytes()[0];
@@ -91,7 +91,7 @@ impl Topology {
         &self.seeds
     }
 
-    /// The cluster to which all answers must belong; `None` before the first answer.
+    /// The cluster that all responses must come from; `None` before the first response.
     pub(crate) fn cluster(&self) -> Option<ClusterLabel> {
         self.known.read().cluster.clone()
     }
@@ -104,8 +104,8 @@ impl Topology {
         cluster.clone()
     }
 
-    /// Checks the cluster `id` and `name` of a response, and fails if the id is not that of the client's cluster. A
-    /// client that has no cluster yet adopts the cluster of this response.
+    /// Checks a response's cluster `id` and `name`, and fails if the id does not match the client's cluster. A client that
+    /// has no cluster yet adopts the response's cluster.
     pub(crate) fn check_cluster(&self, id: &[u8], name: &str) -> Result<(), FailureCause> {
         let found = match ClusterLabel::from_wire(id, name) {
             Some(label) => label,
@@ -119,8 +119,8 @@ impl Topology {
         Err(FailureCause::OtherCluster(Box::new(WrongCluster { found, wanted })))
     }
 
-    /// Changes from the cluster `old` to its `successor`, a new cluster of the same name, unless another call has done
-    /// so. The nodes of the old cluster are forgotten, because the new nodes have the same ids.
+    /// Switches from the cluster `old` to its `successor`, a new cluster with the same name, unless another call has done so.
+    /// The old cluster's nodes are forgotten, because the new nodes have the same ids.
     pub(crate) fn replace_cluster(&self, old: &ClusterLabel, successor: ClusterLabel) {
         let mut known = self.known.write();
         if known.cluster.as_ref() == Some(old) {
@@ -175,8 +175,8 @@ impl Topology {
         debug_assert!(known.nodes.len() <= NODES_MAX, "the caller has made space (INV-BOUND)");
     }
 
-    /// Returns whether the list of nodes is due for a refresh, which the caller must then perform. A result of true
-    /// restarts the period, so that only one caller per period refreshes the list.
+    /// Returns whether the node list is due for a refresh, which the caller must then perform. Returning true restarts the
+    /// period, so that only one caller per period refreshes the list.
     pub(crate) fn begin_refresh(&self, now: Instant) -> bool {
         let mut known = self.known.write();
         let age_max = REFRESH_AFTER.max(REFRESH_AFTER_PER_NODE * known.nodes.len() as u32);
@@ -189,7 +189,7 @@ impl Topology {
         true
     }
 
-    /// Returns the latest failure of each service that has not answered since.
+    /// Returns the latest failure of each service that has not responded since.
     pub(crate) fn current_failures(&self) -> Vec<NodeFailure> {
         let mut failures: Vec<_> =
             self.control_peers().iter().filter_map(|peer| peer.health.current_failure()).collect();
@@ -210,7 +210,7 @@ impl Topology {
         Some(Arc::clone(&known.usable_node(node)?.data_peer))
     }
 
-    /// Returns the next value of a counter, by which callers rotate their lists of nodes to spread the load.
+    /// Returns the next counter value, by which callers rotate their node lists to spread traffic.
     pub(crate) fn next_rotation(&self) -> usize {
         self.rotations.fetch_add(1, Ordering::Relaxed)
     }

@@ -29,8 +29,8 @@ impl Topology {
     /// small ones, and draining ones come last. `spread` rotates the regular and the small nodes, so that different puts
     /// prefer different ones.
     ///
-    /// The node on this host remains the first one while it responds, even if the cluster lists it as down: the fault may
-    /// be in the link to all other nodes. If it lacks metadata, it comes last, because it may not serve its blocks.
+    /// The node on this host remains the first one while it responds, even if the cluster lists it as down: the fault may be
+    /// in the link to all other nodes. If it is missing metadata, it comes last, because it may not serve its blocks.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read();
         let largest_bytes = known.largest_warm_bytes();

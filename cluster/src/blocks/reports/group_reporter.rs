@@ -1,4 +1,4 @@
-//! Sends the block reports of one incarnation to one directory group.
+//! Sends one incarnation's block reports to one directory group.
 
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
@@ -26,8 +26,8 @@ use crate::raft::ProposalResult;
 use crate::state::deltas::pack_runs;
 use crate::state::{InventoryDigests, State, command};
 
-/// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
-/// cost of a log entry exceeds the cost of the changes in it.
+/// Shortest interval between two reports to a directory group, unless the second one is full. Under load, a log entry's fixed
+/// cost exceeds the cost of the changes in it.
 const REPORT_LINGER_MIN: Duration = Duration::from_millis(5);
 /// Reports that are not full, which all nodes together may send to all groups per second.
 const REPORTS_PER_SECOND: u32 = 10_000;
@@ -36,8 +36,8 @@ const REPORTS_PER_SECOND: u32 = 10_000;
 const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
 /// Longest pause between two offers of unlisted blocks. It bounds the time until a directory with free space lists them.
 const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// How long the leader may take to answer a report or a resync, before the node sends it again. Every other proposal
-/// has the same timeout.
+/// How long the leader may take to respond to a report or a resync, before the node sends it again. Every other proposal has
+/// the same timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Blocks in one call of [`BlockSource::evict_lowest`], so that the store holds its locks only briefly.
 const EVICTION_BATCH_BLOCKS: usize = 1_024;
@@ -63,7 +63,7 @@ pub(super) enum ReportContent {
     Inventory,
 }
 
-/// The directory's answer to a report.
+/// The directory's response to a report.
 pub(super) enum ReportOutcome {
     /// The directory has the report.
     Applied,
@@ -87,7 +87,7 @@ pub(super) struct GroupReporter<'a> {
     sequence: &'a AtomicU64,
     /// When to report the inventory again, because a full directory has not listed some blocks.
     relist_at: Option<Instant>,
-    /// Pause between the next answer that skips blocks and the report of the inventory that follows it.
+    /// Pause between the next response that skips blocks and the inventory report that follows it.
     relist_pause: Duration,
     /// The blocks that this node has to evict, because the directory is full.
     surplus: Surplus,
@@ -99,7 +99,7 @@ pub(super) struct GroupReporter<'a> {
     stream: Option<LeaderStream>,
 }
 
-/// An open stream of proposals to the leader of the group.
+/// An open proposal stream to the group leader.
 struct LeaderStream {
     proposals: ProposalStream,
     /// The leader that this node knew when it opened the stream.
@@ -110,10 +110,10 @@ struct LeaderStream {
 struct PendingReports {
     /// Changes that are in no report yet.
     unsent: VecDeque<BlockDelta>,
-    /// Reports without an answer, oldest first. They are sent again, in their order, whenever the stream to the leader
+    /// Reports that await a response, oldest first. They are sent again, in their order, whenever the stream to the leader
     /// ends. Their sequence numbers make that safe (INV-IDEMPOTENT).
     unanswered: VecDeque<Bytes>,
-    /// When the wait for the next answer began.
+    /// When the wait for the next response started.
     waiting_since: Instant,
 }
 
@@ -123,7 +123,7 @@ impl PendingReports {
         self.unsent.len() >= REPORT_DELTAS_MAX
     }
 
-    /// Whether another report may be sent now. If all earlier reports are answered, any unsent change suffices. Otherwise
+    /// Whether another report may be sent now. If all earlier reports have a response, any unsent change suffices. Otherwise
     /// the report must be full, and fewer than [`PROPOSALS_IN_FLIGHT_MAX`] reports may be in flight.
     fn may_send(&self) -> bool {
         if self.unanswered.is_empty() {
@@ -134,8 +134,8 @@ impl PendingReports {
 }
 
 impl<'a> GroupReporter<'a> {
-    /// Creates the reporter for the directory group at `position` in `partitioning`. `sequence` is borrowed, because the
-    /// numbers of a group's reports continue across the incarnations of this process.
+    /// Creates the reporter for the directory group at `position` in `partitioning`. `sequence` is borrowed, because a
+    /// group's report numbers continue across this process's incarnations.
     pub(super) fn new(
         reporter: &'a BlockReporter,
         incarnation: Incarnation,
@@ -165,9 +165,9 @@ impl<'a> GroupReporter<'a> {
     /// Brings the group's list of this node's blocks in line with the inventory (all blocks in the store), without
     /// sending all of them.
     ///
-    /// Blocks are divided by their hash into ranges, and each range into parts. The node sends the `digests` of the
-    /// parts, some ranges at a time. The group drops the replicas of each part whose digest differs from its own, and the
-    /// node then reports its blocks in those parts.
+    /// Blocks are divided by their hash into ranges, and each range into parts. The node sends the `digests` of the parts,
+    /// some ranges at a time. The group drops the replicas in each part whose digest differs from its own, and the node then
+    /// reports its blocks in those parts.
     pub(super) async fn resync(
         &mut self,
         digests: InventoryDigests,
@@ -263,9 +263,9 @@ impl<'a> GroupReporter<'a> {
         self.report_inventory(source, |_| true).await
     }
 
-    /// Reads all blocks of the store on a blocking thread, and reports those that belong to this group and pass
-    /// `is_selected`. Ends early if the outcome of a report is not `Applied`, or if a full directory skips blocks. In the
-    /// second case a later [`Self::relist`] offers the rest.
+    /// Reads all blocks in the store on a blocking thread, and reports those that belong to this group and pass
+    /// `is_selected`. Ends early if a report's outcome is not `Applied`, or if a full directory skips blocks. In the second
+    /// case a later [`Self::relist`] offers the rest.
     async fn report_inventory(
         &mut self,
         source: &Arc<dyn BlockSource>,
@@ -300,13 +300,12 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Sends `deltas` to the group's leader in one or more reports, and waits for all answers. Returns early at the first
-    /// outcome other than `Applied`. With [`ReportContent::Changes`], changes that reach the queue meanwhile are sent
-    /// too.
+    /// Sends `deltas` to the group's leader in one or more reports, and waits for all responses. Returns early at the first
+    /// outcome other than `Applied`. With [`ReportContent::Changes`], changes that reach the queue meanwhile are sent too.
     ///
-    /// Full reports are sent without waiting for answers. A report that is not full waits until the earlier reports are
-    /// answered, and collects more changes meanwhile. If the leader changes or does not answer, the unanswered reports
-    /// are sent again on a new stream.
+    /// Full reports are sent without waiting for responses. A report that is not full waits until the earlier reports have a
+    /// response, and collects more changes meanwhile. If the leader changes or does not respond, the pending reports are sent
+    /// again on a new stream.
     pub(super) async fn report(
         &mut self,
         deltas: Vec<BlockDelta>,
@@ -346,7 +345,7 @@ impl<'a> GroupReporter<'a> {
             let answer = tokio::select! {
                 biased;
                 answer = tokio::time::timeout_at(answer_deadline.into(), stream.proposals.next()) => answer,
-                // A stopped leader does not answer, but its connection stays open.
+                // A stopped leader does not respond, but its connection stays open.
                 () = leaders.leader_changed(self.group, leader) => {
                     self.stream = None;
                     continue;
@@ -370,7 +369,7 @@ impl<'a> GroupReporter<'a> {
             let kind = self.accepted_kind(outcome)?;
             let outcome = self.record_answer(kind)?;
             if !matches!(outcome, ReportOutcome::Applied) {
-                // The stream is closed, because answers to reports that are still in flight would be mistaken for answers
+                // The stream is closed, because responses to reports that are still in flight would be mistaken for responses
                 // to later reports.
                 self.stream = None;
                 return Ok(outcome);
@@ -378,17 +377,16 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Returns the shortest interval between two reports that are not full. It grows with the numbers of nodes and of
-    /// groups, so that the whole cluster sends about [`REPORTS_PER_SECOND`] such reports at most.
+    /// Returns the shortest interval between two reports that are not full. It grows with the node count and the group count,
+    /// so that the whole cluster sends about [`REPORTS_PER_SECOND`] such reports at most.
     fn linger(&self) -> Duration {
         let interval_for_all_groups = self.reporter.control.paced_interval(REPORTS_PER_SECOND);
         let interval = interval_for_all_groups * self.partitioning.count();
         interval.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX)
     }
 
-    /// Returns the time until which the next report is held back to collect more changes: `linger` after the previous
-    /// report. Returns `None` if that time has passed, if the report is full, or if the report waits for earlier answers
-    /// anyway.
+    /// Returns the time until which the next report is held back to collect more changes: `linger` after the previous report.
+    /// Returns `None` if that time has passed, if the report is full, or if the report waits for earlier responses anyway.
     fn lingers_until(&self, pending: &PendingReports, linger: Duration) -> Option<Instant> {
         if !pending.unanswered.is_empty() || pending.has_full_report() {
             return None;
@@ -397,9 +395,8 @@ impl<'a> GroupReporter<'a> {
         if send_at > Instant::now() { Some(send_at) } else { None }
     }
 
-    /// Moves unsent changes into reports and sends them, as long as [`PendingReports::may_send`] allows. Each report
-    /// stays in `pending.unanswered` until its answer arrives. If no stream is open, [`Self::open_stream`] sends the
-    /// reports later.
+    /// Moves unsent changes into reports and sends them, as long as [`PendingReports::may_send`] allows. Each report stays in
+    /// `pending.unanswered` until its response arrives. If no stream is open, [`Self::open_stream`] sends the reports later.
     async fn send_reports(&mut self, pending: &mut PendingReports, content: ReportContent) {
         while pending.may_send() {
             let report = self.encode(&mut pending.unsent, content);
@@ -485,7 +482,7 @@ impl<'a> GroupReporter<'a> {
     fn continue_from(&mut self, expected_sequence: u64) -> ReportOutcome {
         let last_sequence = self.sequence.load(Ordering::Relaxed) + self.skipped_count;
         let is_directory_ahead = expected_sequence > last_sequence + 1;
-        // No leader accepts numbers near the end of the range, so only a wrong answer contains them.
+        // No leader accepts numbers near the end of the range, so only a faulty response contains them.
         let is_plausible = expected_sequence <= u64::MAX / 2;
         if !is_directory_ahead || !is_plausible {
             return ReportOutcome::Applied;
@@ -500,8 +497,8 @@ impl<'a> GroupReporter<'a> {
         ReportOutcome::Gap
     }
 
-    /// Unwraps the leader's answer to a report. Returns [`MemberError::Refused`] if the leader has refused the report, or
-    /// if the answer is of a kind that this build does not know.
+    /// Unwraps the leader's response to a report. Returns [`MemberError::Refused`] if the leader has refused the report, or
+    /// if this build does not know the response kind.
     fn accepted_kind(&self, outcome: v1::Outcome) -> Result<Kind, MemberError> {
         match outcome.kind {
             Some(Kind::Refused(refusal)) => {
@@ -515,7 +512,7 @@ impl<'a> GroupReporter<'a> {
         }
     }
 
-    /// Converts the group's answer to a report into a [`ReportOutcome`]. If the answer comes from a full directory, this
+    /// Converts the group's response to a report into a [`ReportOutcome`]. If the response comes from a full directory, this
     /// also records how many blocks the node has to evict, and schedules a [`Self::relist`] for skipped blocks.
     fn record_answer(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
         match kind {
@@ -558,8 +555,8 @@ impl<'a> GroupReporter<'a> {
     }
 }
 
-/// Returns the hash ranges that the next command of a resync compares, beginning with `first_range`. The result is empty
-/// after the last range.
+/// Returns the hash ranges that the next resync command compares, starting at `first_range`. The result is empty after the
+/// last range.
 ///
 /// `replica_count` is the number of this node's replicas in the whole group. They are spread evenly over the ranges, so
 /// the number of ranges is chosen to cover about [`RESYNC_REPLICAS`] of them.

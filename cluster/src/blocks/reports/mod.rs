@@ -1,4 +1,4 @@
-//! Block reports: keeps the directory up to date with the blocks of this node.
+//! Block reports: keeps the directory up to date with this node's blocks.
 //!
 //! After each registration, and after changes were lost, the node compares its inventory with the directory and reports
 //! the differences. Otherwise it reports changes.
@@ -74,7 +74,7 @@ impl ReportTarget {
         let deltas_max = (REPORT_QUEUE_MAX / group_count).max(REPORT_DELTAS_MAX);
         let queues = (0..group_count).map(|_| ReportQueue::new(deltas_max, REPORT_STALL_TIMEOUT)).collect();
 
-        // Every new queue begins with the inventory.
+        // Every new queue starts with the inventory.
         let inventory_missing = Notify::new();
         inventory_missing.notify_one();
         Self { partitioning, queues, inventory_missing }

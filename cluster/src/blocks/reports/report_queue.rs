@@ -8,10 +8,10 @@ use tokio::sync::Notify;
 
 use crate::state::InventoryDigests;
 
-/// The queue of one group.
+/// One group's report queue.
 ///
-/// A full queue delays the changes of all groups while its group accepts reports. If the group accepts none for some
-/// time, it is skipped, and its inventory is compared later.
+/// A full queue delays changes for all groups while its group accepts reports. If the group accepts none for some time, it is
+/// skipped, and its inventory is compared later.
 pub(super) struct ReportQueue {
     state: Mutex<QueueState>,
     /// Notified when there is something to report.
@@ -25,7 +25,7 @@ pub(super) struct ReportQueue {
 }
 
 struct QueueState {
-    /// Changes since the read of the inventory began.
+    /// Changes since the inventory scan started.
     deltas: Vec<BlockDelta>,
     inventory: InventoryState,
     /// When the group last made progress: it accepted a report, took changes, or received the inventory.
@@ -96,8 +96,8 @@ impl ReportQueue {
         }
     }
 
-    /// Adds changes to the queue, and wakes its reporter. The changes are dropped if the group needs the inventory and
-    /// reading has not begun, because that inventory will contain them. The caller enforces the queue's limit with
+    /// Adds changes to the queue, and wakes its reporter. The changes are dropped if the group needs the inventory and the
+    /// scan has not started, because that inventory will contain them. The caller enforces the queue's limit with
     /// [`Self::wait_for_capacity`].
     pub(super) fn push(&self, deltas: impl Iterator<Item = BlockDelta>) {
         let mut state = self.state.lock();

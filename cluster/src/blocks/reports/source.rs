@@ -1,4 +1,4 @@
-//! Interface to the store from which this node's block reports come.
+//! Interface to the store that supplies this node's block reports.
 
 use std::future::Future;
 use std::ops::ControlFlow;
@@ -6,7 +6,7 @@ use std::pin::Pin;
 
 use hearth_proto::BlockDelta;
 
-/// State of the queue after [`BlockSource::take_deltas`].
+/// The queue's state after [`BlockSource::take_deltas`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeltaStatus {
     /// No more deltas are waiting.
@@ -19,8 +19,8 @@ pub enum DeltaStatus {
 
 /// The node's store, as the source of block reports.
 ///
-/// *Invariants*: a delta is queued only after the store's own index has changed (INV-PUBLISH), and
-/// deltas of one block and tier come in the order of the changes.
+/// *Invariants*: a delta is queued only after the store's own index has changed (INV-PUBLISH), and deltas for one block and
+/// tier arrive in change order.
 pub trait BlockSource: Send + Sync + 'static {
     /// Visits every replica that is readable now, each block and tier once and as an added delta, until the visitor
     /// breaks. The result may include changes that are still queued. The visitor may take long.

@@ -1,4 +1,4 @@
-//! The surplus of a node in a full directory group: how many blocks the node evicts for its new ones, and when.
+//! A node's surplus in a full directory group: how many blocks the node evicts to make space for new ones, and when.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use hearth_proto::v1;
 /// Evictions that one new block may cause. One is not always enough, because the evicted block may be unlisted or belong
 /// to another group.
 const EVICTIONS_PER_BLOCK_MAX: u64 = 4;
-/// Blocks that are evicted between two reports, so that a wrong answer cannot empty the store.
+/// Maximum number of blocks evicted between two reports, so that a faulty response cannot empty the store.
 const EVICTIONS_MAX: u64 = 32_768;
 /// Pause after an eviction, in which the group receives the removals and counts the surplus again.
 const EVICTION_PAUSE: Duration = Duration::from_millis(100);
@@ -15,16 +15,16 @@ const EVICTION_PAUSE: Duration = Duration::from_millis(100);
 /// The blocks that one group lists for this node beyond the node's share.
 #[derive(Debug, Default)]
 pub(super) struct Surplus {
-    /// The surplus in the last answer, or zero if blocks were evicted since.
+    /// The surplus in the last response, or zero if blocks were evicted since.
     blocks: u64,
     /// Evictions that the new blocks may still cause.
     allowed_evictions: u64,
-    /// The end of the pause after the last eviction.
+    /// When the pause after the last eviction ends.
     paused_until: Option<Instant>,
 }
 
 impl Surplus {
-    /// Updates the surplus from the group's answer to a report. Each new block in the report allows a few evictions, so a
+    /// Updates the surplus from the group's response to a report. Each new block in the report allows a few evictions, so a
     /// node evicts only to make space for new blocks, and not merely because it exceeds its share.
     pub(super) fn record_answer(&mut self, answer: &v1::ReportApplied) {
         self.blocks = answer.surplus_blocks.min(EVICTIONS_MAX);
@@ -41,7 +41,7 @@ impl Surplus {
     }
 
     /// Returns the number of blocks that the caller must evict now, and counts them as evicted. Further evictions are due
-    /// only after a pause and another answer of the group, which has the new surplus.
+    /// only after a pause and another response from the group, which has the new surplus.
     pub(super) fn take_evictions(&mut self, now: Instant) -> usize {
         if !self.is_eviction_due(now) {
             return 0;

@@ -10,11 +10,11 @@ use crate::cluster::Cluster;
 use crate::error::CommandError;
 
 impl Cluster {
-    /// Claims the right to compute a block that a lookup did not find. A claimant that repeats the call gets the same
-    /// claim. Of several claimants exactly one gets the claim, even if leaders change meanwhile (INV-LINEAR).
+    /// Claims the right to compute a block that a lookup did not find. A claimant that repeats the call gets the same claim.
+    /// Exactly one of several claimants gets the claim, even if leaders change meanwhile (INV-LINEAR).
     ///
-    /// A claimant that computes several blocks of a chain puts the claimed one last. Until then the other clients wait,
-    /// and none of them computes the blocks after it.
+    /// A claimant that computes several blocks in a chain puts the claimed one last. Until then the other clients wait, and
+    /// none of them computes the blocks after it.
     ///
     /// # Errors
     /// [`CommandError`]. After `Uncommitted(Unknown)` the caller may repeat the call.
@@ -61,8 +61,8 @@ impl Cluster {
         self.0.claims.release(namespace, key, token, deadline).await
     }
 
-    /// Waits until a block is stored or its claim has ended, as observed on this node. `is_stored_here` returns whether
-    /// this node's own store has the block, which the directory may not contain yet.
+    /// Waits until a block is stored or its claim has ended, as observed on this node. `is_stored_here` returns whether the
+    /// local store has the block, which the directory may not contain yet.
     ///
     /// # Errors
     /// [`CommandError::TooManyWaiters`], or `Uncommitted(Stopped)` if the group no longer runs on this node.

@@ -30,9 +30,8 @@ impl Cluster {
         self.0.node.proposer.change_control(Body::RemoveEngine(remove), deadline).await
     }
 
-    /// Returns the revision of the list of registered engines, and that list, according to this node's copy of the
-    /// control state. Returns `None` if the revision is still `known_revision`, so that a caller that polls does not copy
-    /// an unchanged list.
+    /// Returns the engine list revision and the registered engines, according to the local control state. Returns `None` if
+    /// the revision is still `known_revision`, so that a caller that polls does not copy an unchanged list.
     pub fn engines(&self, known_revision: u64) -> Option<(u64, Vec<v1::Engine>)> {
         let control = self.0.node.control.read();
         let revision = control.engine_revision();
@@ -43,7 +42,7 @@ impl Cluster {
         Some((revision, engines))
     }
 
-    /// Registers a layout of engines, or renews its registration.
+    /// Registers an engine layout, or renews its registration.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
@@ -52,12 +51,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// The registered layout with this id, according to this node's copy of the control state.
+    /// The registered layout with this id, according to the local control state.
     pub fn layout(&self, namespace: NamespaceId, id: &[u8; 16]) -> Option<Arc<v1::LayoutRecord>> {
         self.0.node.control.read().layouts().find(namespace, id).cloned()
     }
 
-    /// The registered layouts of a namespace, according to this node's copy of the control state.
+    /// A namespace's registered layouts, according to the local control state.
     pub fn layouts(&self, namespace: NamespaceId) -> Vec<Arc<v1::LayoutRecord>> {
         self.0.node.control.read().layouts().of_namespace(namespace).cloned().collect()
     }

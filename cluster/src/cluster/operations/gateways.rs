@@ -1,4 +1,4 @@
-//! The state that a cluster keeps for its gateways: the secret of their salts, and whether their old role still applies.
+//! Gateway state that the cluster stores: the salt secret, and whether the old gateway role still applies.
 
 use std::time::Instant;
 
@@ -11,13 +11,13 @@ use crate::error::OperateError;
 use crate::state::command;
 
 impl Cluster {
-    /// Whether nodes of 0.1.0 may be members: that release formed the cluster, and no later version is finalized.
+    /// Whether 0.1.0 nodes may be members: that release formed the cluster, and no later version is finalized.
     pub fn admits_first_release(&self) -> bool {
         self.0.node.control.read().finalized_version() == command::FIRST_VERSION
     }
 
-    /// Returns the secret from which gateways derive the cache salts of their tenants. The first call creates it, and
-    /// later calls need no leader.
+    /// Returns the secret from which gateways derive their tenants' cache salts. The first call creates it, and later calls
+    /// need no leader.
     ///
     /// # Errors
     /// [`OperateError`]. The call is refused until the upgrade from 0.1.0 is finalized. It may be repeated.

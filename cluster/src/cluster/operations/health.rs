@@ -7,13 +7,13 @@ use crate::membership::ForeignMembers;
 use crate::raft::StopReason;
 
 impl Cluster {
-    /// Whether a Raft group on this node has panicked. Only a restart of the process recovers from that.
+    /// Whether a Raft group on this node has panicked. Only a process restart recovers from that.
     pub fn needs_restart(&self) -> bool {
         let groups = self.0.node.groups.all();
         groups.iter().any(|group| group.stopped() == Some(StopReason::Panicked))
     }
 
-    /// Whether this node is registered, runs every group, and knows a leader of each. A new node also waits until every
+    /// Whether this node is registered, runs every group, and knows each group's leader. A new node also waits until every
     /// group has all its voters.
     pub fn is_ready(&self) -> bool {
         self.failure().is_none() && self.not_ready_reason().is_none()
@@ -35,7 +35,7 @@ impl Cluster {
             || node.leaders.leaderless_group().is_some()
     }
 
-    /// Why this cluster must not serve: its seeds connect it with another cluster of the same name that takes precedence
+    /// Why this cluster must not serve: its seeds connect it with another cluster with the same name that takes precedence
     /// (INV-MEMBER). The result is `None` again some seconds after the last contact with that cluster.
     pub fn suspension(&self) -> Option<String> {
         self.0.other_clusters.suspension()
@@ -48,19 +48,19 @@ impl Cluster {
         self.0.registration.report_exhaustion();
     }
 
-    /// The name of a node that has recently called [`Self::report_exhaustion`].
+    /// The name of a node that recently called [`Self::report_exhaustion`].
     pub fn exhausted_node(&self) -> Option<String> {
         self.0.registration.exhausted_node()
     }
 
-    /// The members of other clusters that are seeds of this node or have it as a seed.
+    /// Members of other clusters that are among this node's seeds, or that use this node as a seed.
     pub fn foreign_members(&self) -> ForeignMembers {
         self.0.other_clusters.foreign_members()
     }
 
-    /// Why the metadata on this node no longer works, for example after a disk error or a command of a newer version.
-    /// `None` while it works. Lookups continue with the last known state, which becomes stale; the node neither leads,
-    /// votes nor reports. Only the log contains the full cause, because that may name files.
+    /// Why the metadata on this node no longer works, for example after a disk error or a command from a newer version.
+    /// `None` while it works. Lookups continue with the last known state, which becomes stale; the node neither leads, votes
+    /// nor reports. Only the log contains the full cause, because that may name files.
     pub fn failure(&self) -> Option<String> {
         self.0.node.groups.failure()
     }

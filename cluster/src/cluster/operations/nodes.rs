@@ -9,8 +9,8 @@ use crate::cluster::Cluster;
 use crate::error::OperateError;
 
 impl Cluster {
-    /// Every node of the cluster, ordered by id, according to this node's copy of the control state. The cost grows
-    /// with the cluster, so periodic callers check [`Self::nodes_revision`] first.
+    /// All cluster nodes, ordered by id, according to the local control state. The cost grows with the cluster, so periodic
+    /// callers check [`Self::nodes_revision`] first.
     pub fn nodes(&self) -> Vec<v1::Node> {
         let control = self.0.node.control.read();
         control.describe_nodes(control.nodes())
@@ -26,14 +26,13 @@ impl Cluster {
         self.0.node.control.paced_interval(per_second)
     }
 
-    /// The node with this id, according to this node's copy of the control state.
+    /// The node with this id, according to the local control state.
     pub fn node(&self, id: NodeId) -> Option<v1::Node> {
         let control = self.0.node.control.read();
         control.describe_nodes(control.node(id)).pop()
     }
 
-    /// The node that is the router, according to this node's copy of the control state: the voter that has been up
-    /// longest. `None` if no voter is up.
+    /// The router node, according to the local control state: the voter that has been up longest. `None` if no voter is up.
     pub fn router(&self) -> Option<v1::Node> {
         let control = self.0.node.control.read();
         control.describe_nodes(control.router()).pop()
@@ -55,7 +54,7 @@ impl Cluster {
         control.describe_nodes(records)
     }
 
-    /// The directory nodes and the number of groups, according to this node's copy of the control state.
+    /// The directory nodes and the group count, according to the local control state.
     pub fn directory_status(&self) -> v1::ReadDirectoryResponse {
         let nodes = self.directory_nodes();
         let control = self.0.node.control.read();
@@ -66,8 +65,8 @@ impl Cluster {
         }
     }
 
-    /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one. The leaders
-    /// then add or remove members by themselves.
+    /// Changes the target number of directory nodes, and returns whether it differs from the previous one. The leaders then
+    /// add or remove members automatically.
     ///
     /// # Errors
     /// [`OperateError`]. The call is refused if the number is out of range, or too few nodes can hold the directory.
@@ -86,7 +85,7 @@ impl Cluster {
         self.0.node.proposer.operate(Body::DrainNode(drain), deadline).await
     }
 
-    /// Ends the drain of a node. Returns whether anything changed.
+    /// Stops draining a node. Returns whether anything changed.
     ///
     /// # Errors
     /// [`OperateError`]. After an error of kind `Retry` the caller repeats the same call.

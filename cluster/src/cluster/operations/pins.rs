@@ -11,8 +11,8 @@ use crate::cluster::Cluster;
 use crate::error::CommandError;
 
 impl Cluster {
-    /// Protects blocks from eviction on every node that has them, or renews a pin. Without `keys` the pin keeps its
-    /// blocks. `local_len` returns the payload's length of a block in this node's own store, in bytes.
+    /// Protects blocks from eviction on every node that has them, or renews a pin. Without `keys` the pin keeps its blocks.
+    /// `local_len` returns a block's payload length in the local store, in bytes.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated (INV-IDEMPOTENT).
@@ -31,7 +31,7 @@ impl Cluster {
         self.0.tenancy.pin(namespace, pin_id, keys, ttl_ms, local_len, deadline).await
     }
 
-    /// Removes a pin. Returns false if the pin does not exist or has ended.
+    /// Removes a pin. Returns false if the pin does not exist or has expired.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
@@ -45,14 +45,14 @@ impl Cluster {
         self.0.node.proposer.change_control(Body::UnpinBlocks(unpin), deadline).await
     }
 
-    /// The pins of a namespace, according to this node's copy of the control state.
+    /// A namespace's pins, according to the local control state.
     pub fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
         self.0.tenancy.pins(namespace)
     }
 
-    /// Sends the pins of all blocks to `target`, then every change. Never returns.
+    /// Sends all blocks' pins to `target`, then every change. Never returns.
     ///
-    /// Each pin is sent with its remaining duration, so that `target` ends it in time without further messages.
+    /// Each pin is sent with its remaining duration, so that `target` expires it on time without further messages.
     ///
     /// # Cancel safety
     /// Dropping the future stops the work. Changes that were being sent may be lost until the node restarts.
@@ -60,8 +60,8 @@ impl Cluster {
         self.0.pin_sync.run(&target).await;
     }
 
-    /// Reports blocks that this node's store has just received. Those that are pinned have their pins sent to the target
-    /// of [`Self::sync_pins`] in the background, because a store ignores pins of blocks that it lacks.
+    /// Reports blocks that the local store has just received. The pins on these blocks are sent to the [`Self::sync_pins`]
+    /// target in the background, because a store ignores pins on blocks that it does not have.
     pub fn blocks_stored(&self, blocks: &[BlockId]) {
         self.0.pin_sync.blocks_stored(blocks);
     }

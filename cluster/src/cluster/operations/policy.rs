@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::error::{CommandError, OperateError};
 
 impl Cluster {
-    /// Replaces the policy of the cluster. Returns false if nothing changed.
+    /// Replaces the cluster policy. Returns false if nothing changed.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
@@ -22,7 +22,7 @@ impl Cluster {
         self.0.node.proposer.change_control(Body::PutPolicy(put), deadline).await
     }
 
-    /// The policy of the cluster and the finalized command version, according to this node's copy of the control state.
+    /// The cluster policy and the finalized command version, according to the local control state.
     pub fn policy(&self) -> v1::ReadPolicyResponse {
         let record = self.0.node.control.read().cluster_record().cloned().unwrap_or_default();
         v1::ReadPolicyResponse {
@@ -31,8 +31,8 @@ impl Cluster {
         }
     }
 
-    /// Allows commands up to `version` in the logs. Zero stands for the newest version that this node knows. Returns
-    /// the version, and whether anything changed.
+    /// Allows commands up to `version` in the logs. Zero means the newest version that this node knows. Returns the version,
+    /// and whether anything changed.
     ///
     /// # Errors
     /// [`OperateError`]. The call is refused while a node that is not removed does not know the version; the message

@@ -1,4 +1,4 @@
-//! The methods of [`Cluster`] for purges: the operator's orders, the blocks that they select, and the nodes' reports.
+//! Purge methods of [`Cluster`]: operator requests, the blocks that they select, and progress reports from nodes.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,8 +13,8 @@ use crate::error::{CommandError, OperateError, ProposeError};
 use crate::state::{PurgeEpochs, command};
 
 impl Cluster {
-    /// Commits the order to erase some blocks. Each node erases its blocks later, and [`Self::purges`] shows
-    /// which nodes have not finished.
+    /// Commits a request to erase the selected blocks. Each node erases its blocks later, and [`Self::purges`] shows which
+    /// nodes have not finished.
     ///
     /// # Errors
     /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
@@ -39,25 +39,24 @@ impl Cluster {
         Ok(())
     }
 
-    /// The purges whose id is greater than `after_id`, according to this node's copy of the control state; `None` if
-    /// there are none.
+    /// The purges whose id is greater than `after_id`, according to the local control state; `None` if there are none.
     pub fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
         self.0.purges.plan(after_id)
     }
 
-    /// All purges, the members that have not finished them, and the removed or replaced nodes with unerased drives,
-    /// according to this node's copy of the control state. `unerased_node` limits the last list to one node.
+    /// All purges, the members that have not finished them, and the removed or replaced nodes with unerased drives, according
+    /// to the local control state. `unerased_node` limits the last list to one node.
     pub fn purges(&self, unerased_node: Option<NodeId>) -> v1::ListPurgesResponse {
         self.0.purges.list(unerased_node)
     }
 
-    /// Whether the finalized version allows [`Self::report_drives`], according to this node's copy of the control state.
+    /// Whether the finalized version allows [`Self::report_drives`], according to the local control state.
     pub fn accepts_drive_reports(&self) -> bool {
         self.0.node.control.read().finalized_version() >= command::SECOND_VERSION
     }
 
-    /// Reports that this node has drives, which the nodes with `former_uuids` have used before. `are_erased` states that it has overwritten
-    /// all blocks after its removal.
+    /// Reports that this node has drives that the nodes with `former_uuids` used before. `are_erased` states that this node
+    /// has overwritten all blocks after its removal.
     ///
     /// # Errors
     /// [`ProposeError`]. The call is refused until the upgrade from 0.1.0 is finalized. It may be repeated.
@@ -91,7 +90,7 @@ impl Cluster {
         self.0.node.proposer.operate(Body::DeclareDestroyed(declare), deadline).await
     }
 
-    /// Records that the node's store has removed the blocks of all purges up to and including `purge_id`.
+    /// Records that the node's store has removed the blocks selected by all purges up to and including `purge_id`.
     /// [`Self::awaits_removal`] and [`Self::may_copy`] no longer consider these purges.
     pub fn record_removal(&self, purge_id: u64) {
         self.0.purges.record_removal(purge_id);
@@ -102,30 +101,30 @@ impl Cluster {
         self.0.purges.awaits_removal(id)
     }
 
-    /// Whether an engine has computed this block before a purge of its model, according to this node's copy of the
-    /// control state. Such a block is never stored or served again (INV-REVOKE).
+    /// Whether an engine computed this block before its model was purged, according to the local control state. Such a block
+    /// is never stored or served again (INV-REVOKE).
     pub fn is_revoked(&self, id: &BlockId) -> bool {
         self.0.purges.is_revoked(id)
     }
 
-    /// Whether this node has learnt of all purges from before its start. Until then, any block of an engine may be
-    /// revoked, and must not be served (INV-REVOKE).
+    /// Whether this node knows all purges from before it started. Until then, any engine block may have been revoked, and
+    /// must not be served (INV-REVOKE).
     pub fn knows_earlier_purges(&self) -> bool {
         self.0.purges.has_caught_up()
     }
 
-    /// Adds the registered layouts whose keys have no epoch to `known`, and returns the result. From now on, the purges of
-    /// served models select the blocks of these layouts too.
+    /// Adds the registered layouts whose keys have no epoch to `known`, and returns the result. From now on, model purges
+    /// also select blocks in these layouts.
     pub fn extend_epochless_layouts(&self, known: EpochlessLayouts) -> Arc<EpochlessLayouts> {
         self.0.purges.extend_epochless(known)
     }
 
-    /// The purge epochs of a namespace, according to this node's copy of the control state.
+    /// A namespace's purge epochs, according to the local control state.
     pub fn purge_epochs(&self, namespace: NamespaceId) -> Arc<PurgeEpochs> {
         self.0.purges.epochs(namespace)
     }
 
-    /// Whether this node may send a block to another one. It may not if the block [awaits its
+    /// Whether this node may send a block to another node. It may not if the block [awaits its
     /// removal](Self::awaits_removal), or if the node may have missed a purge.
     pub fn may_copy(&self, id: &BlockId) -> bool {
         self.0.purges.may_copy(id)

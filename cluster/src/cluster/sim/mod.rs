@@ -1,5 +1,5 @@
-//! Entry points for the simulator `hearth-chaos`, which replaces connections, disks, threads and clocks and reads the
-//! state of each member. Everything else is the code that runs in production; no part of the cluster uses this module.
+//! Entry points for the simulator `hearth-chaos`, which replaces connections, disks, threads and clocks and reads each
+//! member's state. Everything else is the code that runs in production; no part of the cluster uses this module.
 
 mod view;
 

@@ -1,4 +1,4 @@
-//! State of a member for the checkers of the simulation: its logs and votes, its leadership, and its applied state.
+//! Member state for the simulation checkers: logs, votes, leadership and applied state.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -11,13 +11,13 @@ use crate::environment::SimDisk;
 use crate::raft::{Entry, LogId, log_entries, stored_vote};
 use crate::state::{State, tier_bit};
 
-/// The term of a leader, and its node id.
+/// A leader's term and node id.
 pub type LeaderView = (u64, u64);
 
-/// Key and value of a record.
+/// A record's key and value.
 pub type RecordBytes = (Vec<u8>, Vec<u8>);
 
-/// One group of one member at one moment.
+/// A point-in-time view of one group on one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupView {
     /// The Raft group whose state this view shows.
@@ -30,7 +30,7 @@ pub struct GroupView {
     pub applied: Option<(u64, LeaderView)>,
 }
 
-/// One entry of a log.
+/// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryView {
     /// The entry's index in the log.
@@ -57,7 +57,7 @@ pub struct ClaimView {
 }
 
 impl Cluster {
-    /// The claims of a directory group, ordered by block.
+    /// A directory group's claims, ordered by block.
     pub fn prefill_claims(&self, group: GroupId) -> Vec<ClaimView> {
         let Some(group) = self.0.node.groups.find(group) else { return Vec::new() };
         let replicated = group.replicated();
@@ -77,12 +77,12 @@ impl Cluster {
         views
     }
 
-    /// The replicated time of a group.
+    /// A group's replicated time.
     pub fn replicated_time_ms(&self, group: GroupId) -> u64 {
         self.0.node.groups.find(group).map_or(0, |group| group.replicated().state.time_ms())
     }
 
-    /// Returns the Raft state of every group on this member, as text for a failure report.
+    /// Returns every group's Raft state on this member, as text for a failure report.
     pub fn describe(&self) -> Vec<String> {
         let groups = self.0.node.groups.all();
         groups.iter().map(|group| format!("group {}: {}", group.id(), group.describe())).collect()
@@ -102,22 +102,22 @@ impl Cluster {
         views
     }
 
-    /// The last log entry that a group's state reflects, and the records of that state, ordered by key.
+    /// The last log entry applied to a group's state, and the state's records, ordered by key.
     pub fn records(&self, group: GroupId) -> (Option<u64>, Vec<RecordBytes>) {
         let Some(group) = self.0.node.groups.find(group) else { return (None, Vec::new()) };
         let replicated = group.replicated();
         (replicated.applied_id().map(|id| id.index), replicated.state.encode())
     }
 
-    /// The last log entry that a group's state reflects.
+    /// The last log entry applied to a group's state.
     pub fn records_applied(&self, group: GroupId) -> Option<u64> {
         let group = self.0.node.groups.find(group)?;
         let applied_id = group.replicated().applied_id()?;
         Some(applied_id.index)
     }
 
-    /// The nodes with replicas of a block, each with the incarnation that reported them and the tiers. Bit `n` of the
-    /// tiers stands for the tier with wire number `n`. Replicas of nodes that are down are included.
+    /// The nodes with replicas of a block, each with the incarnation that reported them and the tiers. Bit `n` of the tiers
+    /// represents the tier with wire number `n`. Replicas of nodes that are down are included.
     pub fn block_replicas(
         &self,
         group: GroupId,
@@ -139,7 +139,7 @@ impl Cluster {
         self.0.roles.storage_node().followed()
     }
 
-    /// The incarnation of every node in this member's copy of the control state.
+    /// Every node's incarnation in this member's control state.
     pub fn incarnations(&self) -> Vec<(NodeId, u64)> {
         let control = self.0.node.control.read();
         control.nodes().map(|node| (NodeId(node.node_id), node.incarnation)).collect()
@@ -147,13 +147,13 @@ impl Cluster {
 }
 
 impl SimDisk {
-    /// The vote of a group on this disk, synced or not.
+    /// A group's vote on this disk, synced or not.
     pub fn vote_of(&self, group: GroupId) -> Option<LeaderView> {
         let vote = stored_vote(self, group).ok()??;
         Some((vote.leader_id.term, vote.leader_id.node_id))
     }
 
-    /// The entries of a group's log from index `from` on, as a reader of the disk sees them now.
+    /// A group's log entries from index `from` on, as currently readable from the disk.
     ///
     /// # Errors
     /// A description of the first entry that cannot be read.

@@ -1,8 +1,8 @@
-//! Decides when nodes without a cluster form one: a pure function of what the seeds answered.
+//! Decides when nodes without a cluster form one: a pure function of the seeds' responses.
 //!
-//! A node that has found enough nodes and seeds is a candidate. It leaves the formation to another candidate if that one
-//! has a lower uuid, or if the node itself is no seed. Otherwise it asks its seeds for a hold: the promise to consent to no
-//! other cluster for some time. It needs the holds of all seeds that answer, and of more than half of all seeds, so two
+//! A node that has found enough nodes and seeds is a candidate. It leaves the formation to another candidate if that one has
+//! a lower uuid, or if the node itself is not a seed. Otherwise it asks its seeds for a hold: the promise to consent to no
+//! other cluster for some time. It needs holds from all seeds that respond, and from more than half of all seeds, so two
 //! nodes with a common seed or with equal lists cannot both succeed.
 
 use std::collections::BTreeMap;
@@ -42,12 +42,12 @@ pub(super) struct FreshNode {
 pub(super) struct SeedView {
     /// This node. Its `holds` is false if it has promised another node to form no cluster.
     pub(super) own: FreshNode,
-    /// The nodes without a cluster that answered at the seeds' addresses. This node may be among them.
+    /// The nodes without a cluster that responded at the seeds' addresses. This node may be among them.
     pub(super) fresh: Vec<FreshNode>,
     pub(super) failures: Vec<SeedFailure>,
     /// Whether any node has called this one as its seed.
     pub(super) is_seed: bool,
-    /// Time since this node began to answer calls.
+    /// Time since this node started serving calls.
     pub(super) waited: Duration,
 }
 
@@ -64,7 +64,7 @@ pub(super) enum Decision {
 /// What a node without a cluster waits for. The text names the fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// No seed answers.
+    /// No seed responds.
     NoAnswer(Vec<SeedFailure>),
     /// The only node behind the seeds is this one.
     OnlyItself,
@@ -85,10 +85,10 @@ pub enum WaitReason {
         found: usize,
         /// Nodes expected.
         expected: u32,
-        /// Seeds without an answer.
+        /// Seeds that did not respond.
         failures: Vec<SeedFailure>,
     },
-    /// Too few seeds answer: forming a cluster needs more than half of them.
+    /// Too few seeds respond: forming a cluster needs more than half of them.
     FewSeeds(Vec<SeedFailure>),
     /// This node could form a cluster, but the members of an existing one may still call.
     Listening,
@@ -111,7 +111,7 @@ pub enum WaitReason {
         /// The name of that node.
         name: String,
     },
-    /// A node of the cluster that is up has the name of this node.
+    /// A running cluster node already has this node's name.
     NameTaken {
         /// Names both nodes and the fix.
         detail: String,
@@ -184,9 +184,9 @@ fn write_failures(f: &mut fmt::Formatter<'_>, failures: &[SeedFailure]) -> fmt::
 }
 
 impl SeedView {
-    /// Decides whether this node forms the cluster now, waits, or first asks its seeds for holds. A hold is a node's
-    /// promise to consent to no other cluster for some time, and this node needs one from itself and from every seed that
-    /// has answered.
+    /// Decides whether this node forms the cluster now, waits, or first asks its seeds for holds. A hold is a node's promise
+    /// to consent to no other cluster for some time, and this node needs one from itself and from every seed that has
+    /// responded.
     pub(super) fn decide(&self) -> Decision {
         let partners = match self.find_partners() {
             Ok(partners) => partners,
@@ -207,13 +207,13 @@ impl SeedView {
     /// Returns the other nodes with which this node would form a cluster, ordered by uuid.
     ///
     /// # Errors
-    /// The reason to wait if no seed answers, or if the settings of the nodes allow no formation.
+    /// The reason to wait if no seed responds, or if the nodes' settings allow no formation.
     fn find_partners(&self) -> Result<Vec<&FreshNode>, WaitReason> {
         if self.fresh.is_empty() {
             return Err(WaitReason::NoAnswer(self.failures.clone()));
         }
 
-        // A node may have answered at several addresses.
+        // A node may have responded at several addresses.
         let mut others_by_uuid = BTreeMap::new();
         for node in &self.fresh {
             if node.uuid != self.own.uuid {
@@ -240,7 +240,7 @@ impl SeedView {
         Ok(partners)
     }
 
-    /// Checks that enough nodes and seeds have answered, and that an existing cluster has had the time to call this node.
+    /// Checks that enough nodes and seeds have responded, and that an existing cluster has had the time to call this node.
     /// `partner_count` is the number of other nodes that would form the cluster with this one. The error is the reason to
     /// keep waiting.
     fn check_search_is_complete(&self, partner_count: usize) -> Result<(), WaitReason> {
@@ -265,7 +265,7 @@ impl SeedView {
         Ok(())
     }
 
-    /// Checks that more than half of the seeds answer, so that two halves cannot both form a cluster (INV-MEMBER).
+    /// Checks that more than half the seeds respond, so that two halves cannot both form a cluster (INV-MEMBER).
     fn check_most_seeds_answer(&self) -> Result<(), WaitReason> {
         if self.fresh.len() <= self.failures.len() {
             return Err(WaitReason::FewSeeds(self.failures.clone()));

@@ -24,7 +24,7 @@ const _: () = assert!(
     "the pauses between attempts to join grow from the first value to the second one"
 );
 
-/// Properties of a node that requests to join.
+/// Properties of a node that asks to join.
 #[derive(Clone, Debug)]
 pub struct JoinRequest {
     /// Random bytes that the node keeps permanently. The same bytes always get the same node id.
@@ -54,17 +54,17 @@ pub struct JoinGrant {
     pub node_id: NodeId,
 }
 
-/// How one attempt to join has ended.
+/// The outcome of one join attempt.
 enum JoinAttempt {
     /// The node was admitted, or repeating the request would not help.
     Final(Result<JoinGrant, JoinError>),
-    /// The member was not reached, or could not answer.
+    /// The member was not reached, or could not respond.
     Failed(JoinError),
-    /// The member has answered that the cluster cannot admit the node yet.
+    /// The member responded that the cluster cannot admit the node yet.
     Deferred(JoinError),
 }
 
-/// Requests an identity from a member of a cluster, over TLS if certificates are given. Any member can answer, and the
+/// Requests an identity from a cluster member, over TLS if certificates are given. Any member can handle the request, and the
 /// call may be repeated.
 ///
 /// # Errors
@@ -153,7 +153,7 @@ async fn attempt_join(
     }
 }
 
-/// Returns the identity in the answer of a member, unless the member has refused or belongs to an unexpected cluster.
+/// Returns the identity in a member's response, unless the member has refused or belongs to an unexpected cluster.
 fn parse_response(
     seed: &str,
     response: v1::JoinClusterResponse,

@@ -1,4 +1,4 @@
-//! A node without a cluster: it answers the introductions of other nodes, and looks for a cluster.
+//! A node without a cluster: it responds to other nodes' introductions, and looks for a cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,7 +44,7 @@ struct NewcomerState {
     formation: Mutex<FormationState>,
 }
 
-/// What a node without a cluster has learned from calls, and what it answers.
+/// What a node without a cluster has learned from calls, and what it responds with.
 #[derive(Debug, Default)]
 struct FormationState {
     hold: Option<Hold>,
@@ -103,7 +103,7 @@ impl FormationState {
         }
     }
 
-    /// Updates this node's hold after a request of the node with `uuid`, and returns whether that node has requested the
+    /// Updates this node's hold after a request from the node with `uuid`, and returns whether that node has requested the
     /// hold and received it. `round` numbers that node's requests.
     ///
     /// A hold is the promise to consent to no other node's cluster, so only one node has it at a time. Each later round
@@ -136,7 +136,7 @@ impl FormationState {
     }
 }
 
-/// What a node without a cluster has found.
+/// The outcome of cluster discovery.
 #[derive(Debug)]
 pub enum DiscoveryResult {
     /// A cluster has admitted the node.
@@ -146,9 +146,9 @@ pub enum DiscoveryResult {
 }
 
 impl JoiningNode {
-    /// Creates the node. `seeds` are addresses of the form `host:port`, possibly with its own. With `expected_nodes` it
-    /// may form a cluster once that many nodes have found each other; without it, the node only joins one. With a
-    /// `cluster_name` it joins no cluster of another name.
+    /// Creates the node. `seeds` are addresses of the form `host:port`, possibly including the node's own address. With
+    /// `expected_nodes` it may form a cluster once that many nodes have found each other; without it, the node only joins
+    /// one. With a `cluster_name` it joins no cluster with another name.
     pub fn new(
         request: JoinRequest,
         seeds: Vec<String>,
@@ -183,7 +183,7 @@ impl JoiningNode {
     /// waits for, each time that changes.
     ///
     /// # Errors
-    /// [`JoinError`] if every seed refuses this node for a reason that only another configuration removes.
+    /// [`JoinError`] if every seed refuses this node for a reason that only a configuration change can fix.
     ///
     /// # Cancel safety
     /// The cluster may have admitted the node although the future was dropped. A later call gets the same identity.
@@ -245,7 +245,7 @@ impl JoiningNode {
             return Err(stranger.error);
         }
 
-        // For the formation, a seed in a cluster that this node must not join counts as a seed that does not answer.
+        // For the formation, a seed in a cluster that this node must not join counts as a seed that does not respond.
         let mut failures = answers.failures;
         for stranger in answers.strangers {
             failures.push(SeedFailure { seed: stranger.address, detail: stranger.error.to_string() });
@@ -279,7 +279,7 @@ impl JoiningNode {
             return self.join_caller(member).await.map(Some);
         }
 
-        // Last choice: a seed belongs to a cluster about which the settings of this node say nothing.
+        // Last choice: a seed belongs to a cluster that this node's settings neither select nor exclude.
         let Some(member) = unknown.first() else { return Ok(None) };
         if let Some(reason) = describe_two_clusters(unknown) {
             return Ok(Some(Round::Wait(reason)));
@@ -302,8 +302,8 @@ impl JoiningNode {
         }
     }
 
-    /// Returns why this node waits before it joins the cluster of `member`, whose seeds differ from those of this node.
-    /// Returns `None` if the node has waited enough.
+    /// Returns why this node waits before it joins the cluster of `member`, whose seeds differ from this node's. Returns
+    /// `None` if the node has waited enough.
     ///
     /// The member's address may have passed to that cluster while the right one still exists. The right cluster may be
     /// behind a silent seed, or may call this node if this node is among its own seeds.
@@ -324,8 +324,8 @@ impl JoiningNode {
         Some(WaitReason::NotAdmitted { detail })
     }
 
-    /// Sorts the answers of a round into members of clusters (by their relation to the wanted cluster), nodes without a
-    /// cluster, and failures. A node without a cluster that wants another cluster name counts as a failure.
+    /// Sorts a round's responses into cluster members (by their relation to the wanted cluster), nodes without a cluster, and
+    /// failures. A node without a cluster that wants another cluster name counts as a failure.
     fn sort_answers(&self, answers: Vec<(String, SeedReply)>) -> SeedResponses {
         let mut sorted = SeedResponses::default();
         for (address, answer) in answers {
@@ -362,9 +362,9 @@ impl JoiningNode {
         sorted
     }
 
-    /// Decides whether this node forms a cluster, after a round that has found none to join. `fresh` are the nodes
-    /// without a cluster that have answered. Also records whether this node is now a candidate to form the cluster, which
-    /// its introductions show to the other nodes.
+    /// Decides whether this node forms a cluster, after a round that has found none to join. `fresh` are the nodes without a
+    /// cluster that have responded. Also records whether this node is now a candidate to form the cluster, which its
+    /// introductions show to the other nodes.
     fn decide_formation(
         &self,
         fresh: Vec<FreshNode>,
@@ -402,12 +402,12 @@ impl JoiningNode {
         let mut refusal = None;
         let mut transient_error = None;
         for member in members {
-            // The address may have passed to another cluster since the member answered.
+            // The address may have passed to another cluster since the member responded.
             let request = JoinRequest { expected_cluster: Some(member.cluster.id), ..self.0.request.clone() };
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
             match request_join(&member.address, request, self.0.tls.as_ref(), deadline).await {
                 Ok(grant) => return Ok(Round::Found(DiscoveryResult::Admitted(grant))),
-                // Every member would give this answer.
+                // Every member would give the same response.
                 Err(JoinError::NameTaken { detail }) => {
                     tokio::time::sleep(REFUSED_PAUSE).await;
                     return Ok(Round::Wait(WaitReason::NameTaken { detail }));
@@ -443,12 +443,12 @@ impl JoiningNode {
     }
 }
 
-/// The answers of one round, by what the node behind each address is.
+/// One round's responses, grouped by the kind of node behind each address.
 #[derive(Default)]
 struct SeedResponses {
     /// Members of the cluster that this node is meant for.
     related: Vec<SeedMember>,
-    /// Members of clusters about which the settings of this node say nothing.
+    /// Members of clusters that this node's settings neither select nor exclude.
     unknown: Vec<SeedMember>,
     strangers: Vec<StrangerSeed>,
     /// Nodes without a cluster.
@@ -490,14 +490,14 @@ enum RoundPurpose {
 /// The result of asking all seeds once.
 enum Round {
     Found(DiscoveryResult),
-    /// This node may form the cluster once it has the holds of all nodes that answer.
+    /// This node may form the cluster once it has holds from all nodes that respond.
     LacksHolds,
     Wait(WaitReason),
 }
 
 impl Discovery for JoiningNode {
-    /// Answers another node's introduction with that of this node. Also records whether the caller has this node as a
-    /// seed, and grants or releases the caller's hold: the promise to consent to no other cluster for some time.
+    /// Responds to another node's introduction with this node's own. Also records whether the caller has this node as a seed,
+    /// and grants or releases the caller's hold: the promise to consent to no other cluster for some time.
     async fn introduce_node(
         &self,
         request: Request<v1::IntroduceNodeRequest>,

@@ -1,8 +1,8 @@
 //! How nodes find each other through seeds: before they belong to a cluster, and after addresses have changed.
 //!
-//! Each node introduces itself to every address of its seeds. A node without a cluster joins the cluster of a member
-//! that answers, or that calls it as a seed, unless that member is a stranger. Only if there is no such member, and
-//! enough nodes without a cluster have found each other, one of them forms a cluster (INV-MEMBER).
+//! Each node introduces itself to every seed address. A node without a cluster joins the cluster of a member that responds,
+//! or that calls it as a seed, unless that member is a stranger. Only if there is no such member, and enough nodes without a
+//! cluster have found each other, does one of them form a cluster (INV-MEMBER).
 
 mod formation;
 mod join;

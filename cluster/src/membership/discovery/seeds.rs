@@ -1,4 +1,4 @@
-//! Resolves seeds and asks the nodes behind them.
+//! Resolves seeds and queries the nodes behind them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,14 +22,14 @@ const _: () = assert!(
     "one lost call must not make a seed forget the cluster"
 );
 
-/// What one address of a seed answered.
+/// The response from one seed address.
 #[derive(Debug)]
 pub(crate) enum SeedReply {
     Node(Box<v1::IntroduceNodeResponse>),
     Failure(SeedFailure),
 }
 
-/// Why a seed gave no usable answer.
+/// Why a seed gave no usable response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeedFailure {
     /// The seed as configured, or one of its addresses.
@@ -44,9 +44,9 @@ impl fmt::Display for SeedFailure {
     }
 }
 
-/// Resolves the seeds, and sends `request` to all their distinct addresses at the same time. Returns each address with
-/// its answer or failure, and each seed that cannot be resolved with its failure. Every call resolves the names again,
-/// because their addresses may change.
+/// Resolves the seeds, and sends `request` to all their distinct addresses concurrently. Returns each address with its
+/// response or failure, and each seed that cannot be resolved with its failure. Every call resolves the names again, because
+/// their addresses may change.
 pub(crate) async fn introduce_to(
     seeds: &[String],
     request: &v1::IntroduceNodeRequest,
@@ -74,7 +74,7 @@ pub(crate) async fn introduce_to(
 }
 
 /// Removes from `answers` the failures of one seed's `addresses` in an IP family (IPv4 or IPv6) in which none of them has
-/// answered, if the seed has answered in the other family. A name often has addresses of both families although its node
+/// responded, if the seed has responded in the other family. A name often has addresses of both families although its node
 /// listens on one, and such a seed must not count as silent.
 fn drop_unused_family(addresses: &[String], answers: &mut BTreeMap<String, SeedReply>) {
     let (failed, answered): (Vec<&String>, Vec<&String>) =
@@ -113,7 +113,7 @@ pub(crate) async fn resolve(seed: &String) -> Result<Vec<String>, String> {
     Ok(addresses)
 }
 
-/// Sends the request to one address, and waits at most [`SEED_TIMEOUT`] for the answer.
+/// Sends the request to one address, and waits at most [`SEED_TIMEOUT`] for the response.
 async fn ask_in_time(address: &str, request: &v1::IntroduceNodeRequest, tls: Option<&Tls>) -> SeedReply {
     match tokio::time::timeout(SEED_TIMEOUT, ask(address, request.clone(), tls)).await {
         Ok(answer) => answer,
@@ -137,7 +137,7 @@ async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>
     }
 }
 
-/// The text of the source of a connection error, or of the error itself if it has no source.
+/// The message of a connection error's source, or the error's own message if it has no source.
 pub(super) fn describe_cause(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(source) => source.to_string(),

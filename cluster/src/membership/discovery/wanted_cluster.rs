@@ -1,5 +1,5 @@
-//! Which cluster a node without one is meant for. Its seeds only say where to look, because their addresses may have passed
-//! to other clusters (INV-MEMBER).
+//! The cluster that a new node should join. Its seeds only indicate where to look, because their addresses may have been
+//! reassigned to other clusters (INV-MEMBER).
 
 use hearth_proto::{ClusterId, ClusterLabel, ClusterName, v1};
 
@@ -17,14 +17,14 @@ pub(super) struct WantedCluster {
     pub(super) seeds_name: ClusterName,
 }
 
-/// A member of a cluster that has answered at a seed's address, or has called this node.
+/// A cluster member that has responded at a seed address, or has called this node.
 #[derive(Clone, Debug)]
 pub(super) struct SeedMember {
     pub(super) address: String,
     pub(super) cluster: ClusterLabel,
     /// The name that the member's seeds would give a new cluster.
     seeds_name: ClusterName,
-    /// Whether the member has answered that its cluster admits no nodes.
+    /// Whether the member has responded that its cluster admits no nodes.
     pub(super) is_suspended: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Both ends of the probes of the control port. Their small messages carry the link reports in both directions.
+//! Client and server for control port probes. Their small messages carry link reports in both directions.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ impl ControlPort {
         }
     }
 
-    /// Returns the padding of a probe, or this node's report in exchange for that of the caller.
+    /// Returns the probe padding, or this node's report in exchange for the caller's.
     pub(super) fn respond(&self, request: v1::ProbeLinkRequest) -> Result<v1::ProbeLinkResponse, Status> {
         if request.target_id != self.node.0 {
             return Err(Status::failed_precondition("this is another node"));

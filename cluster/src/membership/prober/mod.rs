@@ -1,4 +1,4 @@
-//! The schedule of the probes with which nodes test their links (INV-GRAY). [`Links`] keeps the results.
+//! Scheduling for the probes that test links between nodes (INV-GRAY). [`Links`] keeps the results.
 //!
 //! In each interval, a directory node probes the other directory nodes, a few suspect storage nodes, and the next storage
 //! nodes in turn. A storage node probes the directory nodes only after one of them has probed it. The number of probes
@@ -47,7 +47,7 @@ pub(crate) struct Prober {
     received_count: AtomicU64,
 }
 
-/// The progress of the probes of one port.
+/// Probe progress for one port.
 struct ProbeRounds {
     port: LinkPort,
     /// Position of the next routine target among the storage nodes.

@@ -1,4 +1,4 @@
-//! One probe of one port of another node: a new connection, a small message, and messages that need large packets.
+//! A single probe of one port on another node: a new connection, a small message, and messages that need large packets.
 //!
 //! *Source*: Ceph's OSDs pad their heartbeats for the same reason (`osd_heartbeat_min_size`).
 
@@ -18,7 +18,7 @@ pub(super) const MESSAGE_BYTES: [usize; 4] = [10 << 10, 20 << 10, 40 << 10, 80 <
 /// A message that takes less time than this shows that a link is not congested, so no larger one follows.
 const FAST_MESSAGE: Duration = Duration::from_millis(25);
 
-/// The protocol of a port that nodes probe. The caller enforces all timeouts by dropping the futures.
+/// The protocol spoken on a probed port. The caller enforces all timeouts by dropping the futures.
 pub trait PortProtocol: Send + Sync {
     /// A connection that one probe uses.
     type Connection: Send;
@@ -82,7 +82,7 @@ impl<P: PortProtocol> Probe<'_, P> {
     /// result, and the connection if one has opened.
     pub(super) async fn run(&self) -> Option<(ProbeResult, Option<P::Connection>)> {
         let mut attempt = pin!(timeout(self.timeout, self.protocol.connect(self.node)));
-        // The search for the cause runs beside a late attempt, so that a failed probe ends within one interval.
+        // The diagnosis runs concurrently with a late attempt, so that a failed probe completes within one interval.
         let (handshake, symptom) = tokio::select! {
             biased;
             handshake = &mut attempt => (handshake, None),

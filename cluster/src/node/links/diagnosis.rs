@@ -1,4 +1,4 @@
-//! Conclusions from the probes: which nodes must hold no role, who should lead instead, and what operators are shown.
+//! Probe diagnosis: which nodes must hold no role, which node should lead instead, and what operators see.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +37,7 @@ pub(crate) struct LeaderChange {
     pub(crate) favored: Vec<NodeId>,
 }
 
-/// The faults of the network, as sentences for operators.
+/// Network faults, as messages for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkProblems {
     /// Each faulty host, with the direction and the port.
@@ -99,9 +99,9 @@ impl LinkDiagnosis {
 
     /// Returns the nodes to which `leader` should pass its role (INV-GRAY).
     ///
-    /// An unusable leader yields to any node that has proven usable. A leader with a few failed links yields only to a
-    /// node that reaches their other ends. It does so neither for the word of a single node, nor for a node that has
-    /// caused the previous change, so a faulty node cannot make the role rotate.
+    /// An unusable leader yields to any node that has proven usable. A leader with a few failed links yields only to a node
+    /// that reaches their other ends. It does so neither on a single node's report, nor for a node that has caused the
+    /// previous change, so a faulty node cannot make the role rotate.
     pub(crate) fn leader_change(&self, leader: NodeId) -> LeaderChange {
         let graph = &self.control;
         let is_proven = |node: &NodeId| !self.is_unusable(*node) && graph.has_working_link(*node);

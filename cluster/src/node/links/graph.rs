@@ -114,8 +114,8 @@ impl LinkGraph {
         witnesses.len() >= WITNESSES_MIN && witnesses.len() > working_count
     }
 
-    /// Whether a link has failed for a whole interval within `success`. Around the crash or the return of a node, the
-    /// probes of different callers disagree for a shorter time.
+    /// Whether a link has failed for a whole interval within `success`. When a node crashes or returns, probes from different
+    /// callers disagree for a shorter time.
     fn has_failed_during(&self, one: NodeId, other: NodeId, success: &ProbeStreak) -> bool {
         self.failures(one, other).any(|failure| failure.overlap(success) >= self.probe_interval)
     }

@@ -1,4 +1,4 @@
-//! What this node knows about the links between nodes: the results of its probes, and the reports of its peers (INV-GRAY).
+//! This node's view of the links between nodes: local probe results and peer reports (INV-GRAY).
 //!
 //! The state is only in memory and expires within seconds. Each node reports only its own probes.
 //! `membership::prober` sends the probes, `graph` attributes failed links to hosts, and `diagnosis` draws
@@ -31,7 +31,7 @@ const VALID_INTERVALS: u32 = 6;
 const REPORTED_LINKS_MAX: usize = 40;
 /// Nodes that one report names as favored, and that one acknowledgement names as unusable.
 const NAMED_NODES_MAX: usize = 8;
-/// How long the failed links of a node cause no further change of a leader.
+/// How long a node's failed links cause no further leader change.
 const FAVOR_DURATION: Duration = Duration::from_secs(300);
 /// How long a diagnosis is reused. Every heartbeat needs one.
 const DIAGNOSIS_AGE_MAX: Duration = Duration::from_millis(100);
@@ -60,7 +60,7 @@ struct LinkTable {
     diagnosis: Option<(Arc<LinkDiagnosis>, Instant)>,
 }
 
-/// This node's latest probes of one port of another node.
+/// This node's latest probes of one port on another node.
 #[derive(Debug)]
 struct LocalProbes {
     /// See [`boot_tag`].
@@ -245,8 +245,8 @@ impl Links {
         self.table.lock().named_unusable = Some((nodes, Instant::now()));
     }
 
-    /// Whether this node should follow another directory node than `node`, because that one is unusable or the link to it
-    /// has failed. A storage node of a large cluster probes seldom, so the word of the control leader counts too.
+    /// Whether this node should follow a directory node other than `node`, because `node` is unusable or the link to it has
+    /// failed. A storage node in a large cluster rarely probes, so the control leader's report counts too.
     pub(crate) fn should_avoid(&self, node: NodeId) -> bool {
         let is_named = self.lock().named_unusable.as_ref().is_some_and(|(nodes, _)| nodes.contains(&node));
         let diagnosis = self.diagnosis();
@@ -311,7 +311,7 @@ impl Links {
 }
 
 impl ReceivedReport {
-    /// Converts a link of the report to this node's clock. Returns `None` for a port or a result of a newer version.
+    /// Converts a reported link to the local clock. Returns `None` for a port or result from a newer version.
     fn streak_of(&self, link: &v1::LinkState) -> Option<ProbeStreak> {
         if link.port() == LinkPort::Unspecified || link.result() == ProbeResult::Unspecified {
             return None;

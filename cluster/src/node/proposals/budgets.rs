@@ -1,7 +1,7 @@
-//! The budgets of Raft's log that the clients of each namespace may use (INV-TENANT). Pure.
+//! Per-namespace Raft log budgets for client commands (INV-TENANT). Pure.
 //!
-//! The leader of a group keeps its budgets, so they do not grow with the number of nodes that a client calls. They are not
-//! replicated: a new leader begins with full ones.
+//! Each group leader keeps the budgets, so they do not grow with the number of nodes that a client calls. They are not
+//! replicated: a new leader starts with full budgets.
 //!
 //! *Source*: the generic cell rate algorithm, a token bucket that stores only the time at which it is full again.
 
@@ -18,13 +18,14 @@ use crate::state::layout_bytes_max;
 const COMMAND_BYTES_MIN: usize = 4 << 10;
 /// Rate of layouts. An engine renews its layout every five minutes, so this is enough for 2,400 layouts in use.
 const LAYOUT_BYTES_PER_SECOND: usize = 32 << 10;
-/// Rate of pins: 256 short ones, or 8 of the longest chain. It is low, because every node receives each pin.
+/// Pin rate per second: 256 short pins, or 8 pins with the longest chain. The rate is low, because every node receives each
+/// pin.
 const PIN_BYTES_PER_SECOND: usize = 1 << 20;
-/// Rate of claims in each directory group: 4,096. Engines claim once for each long prompt and each step of its prefill.
+/// Claim rate per directory group: 4,096 per second. Engines claim once for each long prompt and each step of its prefill.
 const CLAIM_BYTES_PER_SECOND: usize = 16 << 20;
-/// A full budget of pins or claims holds the bytes of this many seconds.
+/// A full pin or claim budget holds this many seconds' worth of bytes.
 const BURST_SECONDS: usize = 16;
-/// Longest wait of a command for its budget. A client that sends one command of the usual size after the other is therefore
+/// Maximum time that a command waits for its budget. A client that sends normal-sized commands one at a time is therefore
 /// slowed down. Only a client with many concurrent commands, or with very large ones, is refused.
 const WAIT_MAX: Duration = Duration::from_millis(500);
 

@@ -107,7 +107,7 @@ impl ProposalGate {
         Ok(self.control.read().finalized_version())
     }
 
-    /// Checks the version of a command against this node's copy of the control state, which may be outdated.
+    /// Checks a command's version against the local control state, which may be stale.
     fn check_version(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
         let control = self.control.read();
         let check = VersionCheck {
@@ -118,8 +118,8 @@ impl ProposalGate {
         check.refusal(command)
     }
 
-    /// Refuses the removal of a node if a group would lose its majority without it. Returns `None` for other commands,
-    /// and if this node does not lead, because only the leader knows the members of the groups.
+    /// Refuses a node removal if a group would lose its majority without it. Returns `None` for other commands, and if this
+    /// node does not lead, because only the leader knows the group members.
     fn removal_refusal(&self, group: &Group, command: &v1::Command) -> Option<v1::CommandRefused> {
         let Some(Body::RemoveNode(remove)) = &command.body else { return None };
         if !group.is_leader() {
@@ -130,7 +130,7 @@ impl ProposalGate {
         Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
     }
 
-    /// Charges the command of a client to the budget of its namespace, and waits until the budget allows the command.
+    /// Charges a client command to its namespace's budget, and waits until the budget allows the command.
     async fn wait_for_budget(&self, group: &Group, command: &v1::Command) -> Result<(), BudgetExceeded> {
         // Another node will receive the command, and charge it.
         if !group.is_leader() {
@@ -143,10 +143,10 @@ impl ProposalGate {
         Ok(())
     }
 
-    /// Proposes a command. The command of a client is delayed or refused if its namespace has used up its budget.
+    /// Proposes a command. A client command is delayed or refused if its namespace has used up its budget.
     ///
-    /// The admission of a new node is refused while too many admitted nodes have not registered.
-    /// Admissions are proposed one at a time, so that concurrent ones cannot exceed that limit.
+    /// A new node's admission is refused while too many admitted nodes have not registered. Admissions are proposed one at a
+    /// time, so that concurrent ones cannot exceed that limit.
     async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
         if let Err(error) = self.wait_for_budget(group, command).await {
             return refusal(v1::CommandRefused {

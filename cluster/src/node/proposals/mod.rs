@@ -1,4 +1,4 @@
-//! Commands: this node sends each to the leader of its group, and returns the outcome.
+//! Command proposals: this node sends each command to its group's leader, and returns the outcome.
 //!
 //! [`Proposer`] finds the leader. On the leader, [`ProposalGate`] refuses the commands that must not enter the log.
 
@@ -84,13 +84,13 @@ impl Proposer {
         command: v1::Command,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(LogIndex, Kind), ProposeError>> {
-        // Boxed, so that the large future is compiled once, and is not a part of the future of every caller.
+        // Boxed, so that the large future is compiled once, and is not embedded in every caller's future.
         Box::pin(self.try_leaders(group, command, deadline))
     }
 
-    /// Commits a command of a client to the control group, and returns whether it has changed anything. Waits until this
-    /// node has applied the command, so that later reads here reflect it. If the deadline ends only that wait, the call
-    /// still succeeds.
+    /// Commits a client command to the control group, and returns whether it has changed anything. Waits until this node has
+    /// applied the command, so that later reads here reflect it. If the deadline cuts short only that wait, the call still
+    /// succeeds.
     pub(crate) async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
         let (index, kind) = self.commit(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else { return Err(CommandError::unexpected(&kind)) };
@@ -99,8 +99,8 @@ impl Proposer {
         Ok(done.changed)
     }
 
-    /// Commits a command of an operator to the control group, and waits until this node has applied it. Returns whether
-    /// the command has changed anything. Only the errors differ from those of [`Self::change_control`].
+    /// Commits an operator command to the control group, and waits until this node has applied it. Returns whether the
+    /// command has changed anything. Only the errors differ from those of [`Self::change_control`].
     pub(crate) async fn operate(&self, body: Body, deadline: Instant) -> Result<bool, OperateError> {
         let (index, kind) = self.propose(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else {
@@ -123,8 +123,8 @@ impl Proposer {
         }
     }
 
-    /// Sends a command to the presumed leader of a group, and repeats it with the next presumed leader until one returns
-    /// its outcome.
+    /// Sends a command to a group's presumed leader, and repeats it with the next presumed leader until one returns its
+    /// outcome.
     ///
     /// At the deadline, the error is `Unknown` if an attempt may have committed the command, and otherwise `NoLeader`.
     /// The attempts also end if the group has stopped on this node.
@@ -205,7 +205,7 @@ impl Proposer {
         }
         tokio::select! {
             result = self.propose_to(group, &leader, command.clone(), limit) => result,
-            // A stopped leader does not answer, but its connection stays open.
+            // A stopped leader does not respond, but its connection stays open.
             () = self.leaders.leader_lost(group, leader.node) => ProposalResult::Unknown,
         }
     }
@@ -235,7 +235,7 @@ impl Proposer {
                 tracing::warn!(leader = %leader.node, %status, "a proposal was refused");
                 return ProposalResult::NotLeader(None);
             }
-            // The request may have arrived although no answer did.
+            // The request may have arrived although no response did.
             Ok(Err(_)) | Err(_) => return ProposalResult::Unknown,
         };
         match response.result {

@@ -1,7 +1,7 @@
 //! The queue of nodes that report their inventories to a group.
 //!
-//! After a power cut, a leader serves a few nodes at a time. If it served all at once, every command would time out, and
-//! no prompt would be complete before the last node had finished.
+//! After a power cut, a leader serves a few nodes at a time. If it served all nodes concurrently, every command would time
+//! out, and no prompt would be complete before the last node had finished.
 
 use hearth_proto::{GroupId, v1};
 use tonic::Streaming;
@@ -30,8 +30,8 @@ impl Proposer {
         queued.unwrap_or(None)
     }
 
-    /// Waits for a permit from the leader of a group, and asks again after each failure or change of the leader. Returns
-    /// `None` if this node leads.
+    /// Waits for a permit from a group's leader, and asks again after each failure or leader change. Returns `None` if this
+    /// node leads.
     async fn queue_at_leaders(&self, group: GroupId) -> Option<ResyncPermit> {
         loop {
             let leader = self.leaders.leader(group);

@@ -18,8 +18,7 @@ use crate::raft::{Group, ProposalResult};
 
 type Outcomes = FuturesOrdered<futures::future::BoxFuture<'static, ProposalResult>>;
 
-/// A stream of proposals to the leader of a group. When it ends, proposals without an answer may or may not be
-/// committed.
+/// A proposal stream to a group's leader. When it ends, proposals without a response may or may not be committed.
 pub(crate) enum ProposalStream {
     /// This node leads the group.
     Local { group: Arc<Group>, outcomes: Outcomes },
@@ -59,10 +58,10 @@ impl ProposalStream {
         }
     }
 
-    /// Returns the answer to the oldest proposal without one, or `None` when the stream has ended.
+    /// Returns the response to the oldest pending proposal, or `None` when the stream has ended.
     ///
     /// # Cancel safety
-    /// Dropping the future loses no answer.
+    /// Dropping the future loses no response.
     pub(crate) async fn next(&mut self) -> Option<ProposalResult> {
         match self {
             Self::Local { outcomes, .. } => outcomes.next().await,
@@ -75,8 +74,8 @@ impl ProposalStream {
 }
 
 impl Proposer {
-    /// Opens a stream of ordered proposals to the known leader of a group, which may be this node. Returns `None` if no
-    /// leader is known, if the leader cannot be reached, or if it changes meanwhile.
+    /// Opens an ordered proposal stream to a group's known leader, which may be this node. Returns `None` if no leader is
+    /// known, if the leader cannot be reached, or if it changes meanwhile.
     pub(crate) async fn open_stream(&self, group: GroupId) -> Option<ProposalStream> {
         let leader = self.leaders.leader_with_address(group)?;
         if leader.node == self.control.node_id() {
@@ -94,7 +93,7 @@ impl Proposer {
         let limit = Duration::from_millis(PROPOSE_ATTEMPT_MS);
         let opened = tokio::select! {
             opened = tokio::time::timeout(limit, call) => opened,
-            // A stopped leader does not answer, but its connection stays open.
+            // A stopped leader does not respond, but its connection stays open.
             () = self.leaders.leader_changed(group, Some(leader.node)) => return None,
         };
         let Ok(Ok(responses)) = opened else { return None };

@@ -1,4 +1,4 @@
-//! Version check for commands: none is proposed that a node of the cluster may not know.
+//! Command version check: a command is proposed only if every cluster node can apply it.
 //!
 //! Builds differ in the newest command version that they can apply. A cluster runs at a *finalized* version, at first
 //! that of the node that formed it. A newer command is refused until an operator finalizes its version, which the leader

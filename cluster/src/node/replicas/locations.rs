@@ -1,4 +1,4 @@
-//! The question and the answer of a lookup, which are the same for both roles.
+//! The lookup query and result types, which both roles share.
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -51,7 +51,7 @@ pub struct OfflineReplica {
     pub since_ms: u64,
 }
 
-/// The replicas of each block of a chain, in the order of the chain.
+/// The replicas for each block in a chain, in chain order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChainReplicas {
     /// The replicas of all blocks, one block after the other.
@@ -80,14 +80,14 @@ impl ChainReplicas {
         self.ends.is_empty()
     }
 
-    /// The replicas of each block. A block that is not stored has none.
+    /// Each block's replicas. A block that is not stored has none.
     pub fn iter(&self) -> impl Iterator<Item = &[ReplicaLocation]> {
         let starts = std::iter::once(&0).chain(&self.ends);
         starts.zip(&self.ends).map(|(start, end)| &self.locations[*start as usize..*end as usize])
     }
 
-    /// Gives the tier of remote storage to the replicas on the nodes for which `is_cold` is true. The directory itself
-    /// records only the tiers of each node's store.
+    /// Sets the tier to remote storage for replicas on the nodes for which `is_cold` is true. The directory itself records
+    /// only the tiers in each node's store.
     pub fn mark_remote(&mut self, is_cold: impl Fn(NodeId) -> bool) {
         let mut answers = BTreeMap::new();
         for replica in &mut self.locations {
@@ -130,22 +130,22 @@ impl Index<usize> for ChainReplicas {
     }
 }
 
-/// The result of a lookup, with the state that it reflects.
+/// A lookup result, with the state that it reflects.
 #[derive(Clone, Debug)]
 pub struct LookupResult {
     /// The replicas of each key.
     pub replicas: ChainReplicas,
     /// The last log index that the result reflects, for each directory group that was searched.
     pub applied: Vec<(GroupId, LogIndex)>,
-    /// Upper bound on the age of the result: it reflects everything that was committed that long ago, in the groups
-    /// that were searched. `None` if one of these groups has had no contact with a leader since this node started.
+    /// Upper bound on the result's age: the result reflects everything that was committed that long ago, in the groups that
+    /// were searched. `None` if one of these groups has had no contact with a leader since this node started.
     pub staleness: Option<Duration>,
     /// Whether the first block without a valid replica is stored on a node that is down.
     pub is_miss_offline: bool,
 }
 
 impl LookupResult {
-    /// Whether no directory node has answered, so that a block without a replica may well be stored.
+    /// Whether no directory node responded, so that a block without a replica may still be stored.
     pub fn is_unanswered(&self) -> bool {
         self.applied.is_empty() && !self.replicas.is_empty()
     }
@@ -175,7 +175,7 @@ pub(crate) fn fingerprints_of(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<
     keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect()
 }
 
-/// Merges the replicas of one block to one entry per node. The replicas of a node must be adjacent.
+/// Merges one block's replicas into one entry per node. Each node's replicas must be adjacent.
 pub(crate) fn copies_by_node(replicas: &[ReplicaLocation]) -> Vec<NodeReplica> {
     let mut copies = Vec::new();
     for on_node in replicas.chunk_by(|a, b| a.node == b.node) {

@@ -1,4 +1,4 @@
-//! Replicas of blocks: the results of lookups, and the nodes on which a block should be.
+//! Block replicas: lookup results, and the nodes that should store a block.
 
 pub mod assignment;
 mod locations;

@@ -7,7 +7,7 @@ use super::assignment::{CandidateNode, NodeReplica, ReplicaAssignment};
 use crate::node::ControlState;
 use crate::state::Control;
 
-/// The result of a scan of the directory.
+/// The result of a directory scan.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaTotals {
     /// The blocks with too few replicas, and the payload bytes of the missing replicas. Both are estimates if a
@@ -34,7 +34,7 @@ impl ReplicationPolicy {
         Self { cluster: control.policy(), namespaces }
     }
 
-    /// Replicas that each block of a namespace should have.
+    /// The number of replicas that each block in a namespace should have.
     pub fn replicas_of(&self, namespace: NamespaceId) -> usize {
         let replicas = match self.namespaces.get(&namespace) {
             Some(&overridden) if overridden > 0 => overridden,

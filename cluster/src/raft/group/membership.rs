@@ -1,4 +1,4 @@
-//! Changes of a group's members, made by its leader, and the end of a former member's copy.
+//! Group membership changes, made by the leader, and cleanup of a former member's copy.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -39,7 +39,7 @@ impl Group {
     /// learner.
     ///
     /// # Cancel safety
-    /// The change may remain unfinished. [`Self::finish_change`] ends it.
+    /// The change may remain unfinished. [`Self::finish_change`] completes it.
     pub(crate) async fn change_voters(
         &self,
         add: Option<NodeId>,
@@ -81,7 +81,7 @@ impl Group {
     }
 
     /// Whether this node has a copy of the group that is left over from an earlier membership. `left_at` is the index of a
-    /// committed entry at which the node was no member. A log that reaches beyond it may belong to a later membership.
+    /// committed entry at which the node was not a member. A log that reaches beyond it may belong to a later membership.
     pub(crate) fn is_former_copy(&self, left_at: u64) -> bool {
         let last_index = self.last_log_index();
         last_index > 0 && last_index <= left_at
@@ -90,7 +90,7 @@ impl Group {
     /// Frees the memory and the files of a [former copy](Self::is_former_copy): shuts the group down, deletes its log and
     /// its snapshot, and runs it again with an empty state. [`Self::stopped`] reports no failure meanwhile.
     ///
-    /// `left_at` is the index of a committed entry at which this node was no member. If the log reaches beyond that index
+    /// `left_at` is the index of a committed entry at which this node was not a member. If the log reaches beyond that index
     /// after the shutdown, nothing is deleted.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ impl Group {
         Ok(())
     }
 
-    /// Begins a change of voters without finishing it, like a leader that stops during the change.
+    /// Starts a voter change without finishing it, like a leader that stops during the change.
     #[cfg(test)]
     pub(crate) async fn begin_change(&self, add: NodeId, remove: NodeId) {
         let stored = self.raft().metrics().borrow_watched().membership_config.clone();

@@ -36,7 +36,7 @@ use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachin
 use super::types::{AppendResponse, LogId, TypeConfig, Vote};
 use crate::state::State;
 
-/// How long this node may lack contact with a majority of a group before it is no longer ready.
+/// How long this node may be out of contact with a group's majority before it is no longer ready.
 pub(crate) const QUORUM_LOST_AFTER: Duration = Duration::from_secs(10);
 /// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
@@ -88,10 +88,10 @@ pub(crate) struct Group {
     state_check: StateCheck,
     snapshot_receiver: Arc<tokio::sync::Mutex<SnapshotReceiver>>,
     staleness: Mutex<StalenessTracker>,
-    /// False until the data folder is known to be current.
+    /// False until the data directory is known to be current.
     may_vote: AtomicBool,
-    /// The index up to which this node has discarded its log. Until it has applied these entries again, its vote could
-    /// elect a leader that lacks them (INV-MEMBER).
+    /// The index up to which this node has discarded its log. Until it has applied these entries again, its vote could elect
+    /// a leader that is missing them (INV-MEMBER).
     discarded_index: AtomicU64,
     discard: RwLock<Discard>,
     /// One permit for each node that reports its inventory to this leader.
@@ -112,17 +112,17 @@ impl Group {
     /// Allows this node to vote and to start elections, or forbids both.
     ///
     /// A node that has discarded its log gets no permission until it has applied the discarded entries again, because its
-    /// vote could elect a leader that lacks them. The caller must repeat the call after that.
+    /// vote could elect a leader that is missing them. The caller must repeat the call after that.
     pub(crate) fn set_may_vote(&self, is_allowed: bool) {
         let may_vote = is_allowed && self.applied_index() >= self.discarded_index.load(Ordering::Relaxed);
         self.raft().runtime_config().elect(may_vote);
         self.may_vote.store(may_vote, Ordering::Relaxed);
     }
 
-    /// Returns the log index at which the digest of this node's state differs from the digest of the majority, which
-    /// shows that the state is damaged. Returns `None` if no difference is known.
+    /// Returns the log index at which this node's state digest differs from the majority digest, which shows that the state
+    /// is damaged. Returns `None` if no difference is known.
     ///
-    /// On a leader, the call first determines the digest of the majority, which later appends send to the other members.
+    /// On a leader, the call first determines the majority digest, which later appends send to the other members.
     pub(crate) fn diverged_at(&self) -> Option<u64> {
         if self.is_leader() {
             let member_count = self.membership().all().count();
@@ -132,8 +132,8 @@ impl Group {
     }
 
     /// Returns whether the members should compare their states: `interval` has passed, and entries were applied since the
-    /// last comparison. If so, the next interval begins, and the caller must propose a `CheckState` command, at which
-    /// each member computes its digest.
+    /// last comparison. If so, the next interval starts, and the caller must propose a `CheckState` command, at which each
+    /// member computes its digest.
     pub(crate) fn begin_state_check_if_due(&self, interval: Duration) -> bool {
         self.state_check.begin_if_due(interval, self.applied_index(), Instant::now())
     }
@@ -177,8 +177,8 @@ impl Group {
         &self.snapshot_receiver
     }
 
-    /// Records what a leader has sent with an append: the time of the group, the state digest of the majority, and the
-    /// commit index, from which [`Self::staleness`] follows. Does nothing unless this node has accepted the append.
+    /// Records what a leader has sent with an append: the group time, the majority's state digest, and the commit index, from
+    /// which [`Self::staleness`] follows. Does nothing unless this node has accepted the append.
     pub(super) fn record_append(&self, answer: AppendResponse, report: CommitReport) {
         if answer != AppendResponse::Accepted {
             return;
@@ -339,7 +339,7 @@ impl Group {
         }
     }
 
-    /// The vote of this node, the end of its log, and the last entry that it knows to be committed.
+    /// This node's vote, the end of its log, and the last entry that it knows to be committed.
     pub(super) fn log_state(&self) -> LogProgress {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
@@ -402,7 +402,7 @@ impl Group {
     /// Why the group no longer runs on this node. The reason contains no details such as file names, so it may be sent to
     /// other machines. Returns `None` if the group runs, is discarding its copy, or was retired.
     pub(crate) fn stopped(&self) -> Option<StopReason> {
-        // The lock is held to the end, so that no discard can begin and shut the group down before its metrics are read.
+        // The lock is held to the end, so that no discard can start and shut the group down before its metrics are read.
         let discard = self.discard.read();
         match *discard {
             Discard::Idle => {}
@@ -413,7 +413,7 @@ impl Group {
         let receiver = self.raft().metrics();
         let running_state = receiver.borrow_watched().running_state.clone();
         let Err(fatal) = running_state else { return None };
-        // openraft reports a panic of the state machine as an error of its storage.
+        // openraft reports a state machine panic as a storage error.
         if self.replicated.read().is_applying {
             return Some(StopReason::Panicked);
         }

@@ -1,8 +1,8 @@
 //! Linearizable reads: the leader confirms a log index, and the reader waits until it has applied the log up to there.
 //!
-//! This is ReadIndex, never a lease. The leader confirms each read with a quorum's answers to heartbeats that it sent
-//! after the read began, so the result depends on no clock (INV-LINEAR). Concurrent reads share heartbeats: openraft
-//! sends one to each member for all reads that wait.
+//! This is ReadIndex, never a lease. The leader confirms each read with a quorum's responses to heartbeats that it sent after
+//! the read started, so the result depends on no clock (INV-LINEAR). Concurrent reads share heartbeats: openraft sends one to
+//! each member for all reads that wait.
 
 use std::time::{Duration, Instant};
 
@@ -46,7 +46,7 @@ impl Group {
     pub(crate) async fn read_index(&self, limit: Duration) -> ReadIndexResult {
         planted_bug!(LeaseReadAfterPause => if self.is_leader() { return ReadIndexResult::Index(LogIndex(self.applied_index())) });
 
-        // The maximum age is zero: only answers to heartbeats that are sent after this call count.
+        // The maximum age is zero: only responses to heartbeats that are sent after this call count.
         let quorum_ack_age_max = Some(Duration::ZERO);
         let sends_heartbeats_at_once = true;
         let option =

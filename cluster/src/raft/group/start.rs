@@ -28,13 +28,13 @@ const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
 /// Log entries in one append message.
 const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
 
-/// The state of a group as it was loaded from disk, without Raft. It outlives the runs of the group. Clones share it.
+/// A group's state as it was loaded from disk, without Raft. It outlives group restarts. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenedGroup {
     id: GroupId,
     machine: StateMachine,
     time: GroupTime,
-    /// Whether the folder had a vote, a log or a snapshot of the group.
+    /// Whether the metadata directory had a vote, a log or a snapshot for the group.
     was_stored: bool,
 }
 
@@ -52,7 +52,7 @@ impl OpenedGroup {
         Self::read_folder(id, node, database, sync).map_err(|source| GroupError::Store { group: id, source })
     }
 
-    /// Does the work of [`Self::load`], which adds the id of the group to an error.
+    /// Does the work of [`Self::load`], which adds the group id to an error.
     fn read_folder(id: GroupId, node: NodeId, database: &Arc<Database>, sync: &WalSync) -> io::Result<Self> {
         let machine = StateMachine::open(id, database)?;
         let log = LogStore::new(id, database.clone(), sync.clone());
@@ -63,7 +63,7 @@ impl OpenedGroup {
         Ok(Self { id, machine, time: GroupTime::new(node), was_stored })
     }
 
-    /// Whether the folder had a vote, a log or a snapshot of the group when it was loaded.
+    /// Whether the metadata directory had a vote, a log or a snapshot for the group at load time.
     pub(crate) fn was_stored(&self) -> bool {
         self.was_stored
     }
@@ -82,8 +82,8 @@ impl OpenedGroup {
         self.time.observe(time_ms, Instant::now());
     }
 
-    /// The current time of the group in milliseconds since 1970, as far as this node knows it: the later of the running
-    /// time and the stamp of the last applied command. The group need not run on this node.
+    /// The current group time in milliseconds since 1970, as far as this node knows it: the later of the running time and the
+    /// last applied command's stamp. The group need not run on this node.
     pub(crate) fn known_time_ms(&self) -> u64 {
         let replicated_ms = self.machine.time_ms().load(Ordering::Relaxed);
         self.time.known_ms(Instant::now()).unwrap_or(0).max(replicated_ms)
@@ -211,12 +211,12 @@ fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
         max_in_snapshot_log_to_keep: tuning.snapshot_keep_entries,
         replication_lag_threshold: RAFT_LAG_ENTRIES_MAX,
         enable_pre_vote: Some(true),
-        // Elections stay off until `set_may_vote`, because the data folder may be an older copy.
+        // Elections stay off until `set_may_vote`, because the data directory may be an older copy.
         enable_elect: false,
         // A restarted leader may have lost entries that it had already sent, so it must not continue its term (docs/internals/raft.md).
         enable_leader_restore: Some(false),
-        // A follower whose folder was replaced by an older copy gets the missing entries again. Without this option the
-        // leader would assume that it has them (INV-MEMBER).
+        // A follower whose data directory was replaced by an older copy gets the missing entries again. Without this option
+        // the leader would assume that it has them (INV-MEMBER).
         allow_log_reversion: Some(true),
         ..Config::default()
     };

@@ -1,4 +1,4 @@
-//! Operations of the log store on the database. In a simulation a disk in memory performs them instead of RocksDB.
+//! The log store's database operations. In a simulation, an in-memory disk replaces RocksDB.
 
 use std::io;
 
@@ -47,8 +47,8 @@ impl LogBatch<'_> {
         }
     }
 
-    /// Adds the writes that begin a new epoch of the cluster: stores the epoch, and drops the relayed control state of
-    /// the previous one. The node must not be running.
+    /// Adds the writes that start a new cluster epoch: stores the epoch, and drops the previous epoch's relayed control
+    /// state. The node must not be running.
     pub(in crate::raft) fn put_epoch(&mut self, epoch: ClusterEpoch) {
         self.rocks.put(EPOCH_KEY, epoch.0);
         self.put_vote(RELAYED_CONTROL_KEY, Vec::new());

@@ -1,7 +1,7 @@
-//! The RocksDB database of a node: its column families, its format, and the identity of its owner.
+//! A node's RocksDB database: column families, format and owner identity.
 //!
-//! Column family `log` contains the entries of all groups, `vote` their votes and pointers. Both use the write-ahead
-//! log. Keys begin with the group's id, big-endian. Applied state is in memory and in snapshot files.
+//! Column family `log` contains all groups' entries, `vote` their votes and pointers. Both use the write-ahead log. Keys
+//! start with the group id, big-endian. Applied state is in memory and in snapshot files.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,20 +22,20 @@ pub(super) const EPOCH_KEY: &[u8] = b"epoch";
 const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4;
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
-/// Size of the memtable of each column family except the log.
+/// Memtable size for each column family except the log.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 /// Size of the log's memtable. It is large, because entries can have megabytes. RocksDB reserves the same size on disk
 /// for the write-ahead log, so a larger value would need more free space.
 const LOG_BUFFER_BYTES: usize = 32 << 20;
 
-/// The owner of a metadata folder.
+/// The owner of a metadata directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
 }
 
-/// Why a folder cannot be opened.
+/// Why a metadata directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OpenError {
     #[error("the metadata directory has format {found}, this build knows up to {supported}")]
@@ -52,7 +52,7 @@ pub(crate) enum OpenError {
     Io(#[source] io::Error),
 }
 
-/// An open metadata folder.
+/// An open metadata directory.
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(super) backend: LogBackend,
@@ -70,10 +70,10 @@ pub(super) enum LogBackend {
 }
 
 impl Database {
-    /// Opens the folder, or creates it for `identity`.
+    /// Opens the metadata directory, or creates it for `identity`.
     ///
     /// # Errors
-    /// [`OpenError`]. The operator chooses another folder or another build, or restores the data.
+    /// [`OpenError`]. The operator chooses another directory or another build, or restores the data.
     pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, OpenError> {
         let snapshots = dir.join("snapshots");
         std::fs::create_dir_all(&snapshots).map_err(OpenError::Io)?;
@@ -88,7 +88,7 @@ impl Database {
             WalCheckError::Io(error) => OpenError::Io(error),
         })?;
 
-        // A folder with a snapshot but without a database has lost its votes. The node must not vote again, so the
+        // A directory with a snapshot but without a database has lost its votes. The node must not vote again, so the
         // database is not created again.
         let is_new = !path.join("CURRENT").exists();
         if is_new && has_snapshot(&snapshots).map_err(OpenError::Io)? {
@@ -103,11 +103,11 @@ impl Database {
         Ok(database)
     }
 
-    /// Checks that this build reads the format of the folder. Changes no file and takes no lock. A database that is missing
-    /// or cannot be read passes, because [`Self::open`] distinguishes these cases.
+    /// Checks that this build can read the metadata directory's format. Changes no file and takes no lock. A database that is
+    /// missing or cannot be read passes, because [`Self::open`] distinguishes these cases.
     pub(crate) fn check_format(dir: &Path) -> Result<(), OpenError> {
         let path = dir.join("rocksdb");
-        // Even a read-only open creates a missing folder.
+        // Even a read-only open creates a missing directory.
         if !path.exists() {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl Database {
         Ok(())
     }
 
-    /// Writes the identity record of a database that has none. Only a database without votes may lack it.
+    /// Writes the identity record of a database that has none. Only a database without votes may be missing the record.
     fn write_first_identity(&self, identity: Identity) -> Result<(), OpenError> {
         let has_votes =
             self.db().iterator_cf(self.vote(), hearth_rocksdb::IteratorMode::Start).next().is_some();
@@ -152,7 +152,7 @@ impl Database {
         self.db().put_opt(IDENTITY_KEY, encode_identity(identity), &options).map_err(open_error)
     }
 
-    /// The epoch that began when this node recovered its cluster from the loss of its majority, if it has.
+    /// The epoch that started when this node recovered its cluster after losing its majority, if it has.
     pub(crate) fn epoch(&self) -> Result<Option<ClusterEpoch>, OpenError> {
         let bytes = match &self.backend {
             LogBackend::Rocks(db) => db.get(EPOCH_KEY).map_err(open_error)?,
@@ -183,7 +183,7 @@ impl Database {
         }
     }
 
-    /// The folder of snapshot files.
+    /// The snapshot directory.
     pub(crate) fn snapshot_dir(&self) -> &Path {
         &self.snapshots
     }
@@ -208,7 +208,7 @@ fn database_options() -> Options {
     // A torn last record was never acknowledged and may be dropped. `wal_check` first refuses damage that looks like a
     // torn record, because acknowledged votes and entries may follow it (INV-ACK).
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    // `SyncWitness` detects the loss of the newest log file, and this the loss of an older one.
+    // `SyncWitness` detects a lost newest log file; this option detects a lost older one.
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_max_total_wal_size(WAL_BYTES_MAX);
     // This limits RocksDB's old diagnostic logs, not the write-ahead log.
@@ -225,7 +225,7 @@ fn column_family_descriptor(name: &str) -> ColumnFamilyDescriptor {
     ColumnFamilyDescriptor::new(name, options)
 }
 
-/// Whether the folder contains a complete snapshot file of any group.
+/// Whether the directory contains a complete snapshot file of any group.
 fn has_snapshot(dir: &Path) -> io::Result<bool> {
     for entry in std::fs::read_dir(dir)? {
         if entry?.path().extension().is_some_and(|extension| extension == "snap") {

@@ -1,4 +1,4 @@
-//! The Raft log, vote and pointers of one group, in the database that all groups share.
+//! One group's Raft log, vote and pointers, in the database that all groups share.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -157,9 +157,9 @@ impl LogStore {
         Ok(())
     }
 
-    /// Reads the entries from index `start` up to `end`, exclusive, from memory or else from the database. Stops after
-    /// the entry with which their size reaches `bytes_max`. The result begins after `start` if the first entries are
-    /// missing, as after a purge.
+    /// Reads the entries from index `start` up to `end`, exclusive, from memory or else from the database. Stops after the
+    /// entry with which their size reaches `bytes_max`. The result starts after `start` if the first entries are missing, as
+    /// after a purge.
     ///
     /// # Errors
     /// `InvalidData` if an entry is damaged, or is missing between two others.
@@ -254,7 +254,7 @@ impl LogStore {
         Ok(self.end()? >= applied)
     }
 
-    /// The last entry of the log on disk, including its purged part.
+    /// The last log entry on disk, including its purged part.
     ///
     /// # Errors
     /// The end of the log cannot be read.
@@ -263,8 +263,8 @@ impl LogStore {
         Ok(self.last_entry_id()?.or(purged))
     }
 
-    /// Adds to a batch the writes after which the log is empty and follows a snapshot that ends at `last`. The vote of
-    /// `node` gets a term that is higher than that of the snapshot, and than any term in which the node has voted.
+    /// Adds to a batch the writes after which the log is empty and follows a snapshot that ends at `last`. The vote of `node`
+    /// gets a term that is higher than the snapshot's term, and than any term in which the node has voted.
     pub(in crate::raft) fn put_empty_log(
         &self,
         batch: &mut LogBatch<'_>,
@@ -356,9 +356,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
             return Err(gap_error(self.group, start));
         }
 
-        // A stream that the leader has abandoned may still request entries that were purged meanwhile. openraft would
-        // treat an empty answer as a pause and repeat the request without end. The stream therefore gets the first
-        // remaining entry, and `network` ends it because that entry does not follow the previous one.
+        // A stream that the leader has abandoned may still request entries that were purged meanwhile. openraft would treat
+        // an empty result as a pause and repeat the request forever. The stream therefore gets the first remaining entry, and
+        // `network` ends it because that entry does not follow the previous one.
         let single_entry_bytes_max = 1;
         self.read_entries(first_unpurged.max(start), u64::MAX, single_entry_bytes_max)
     }
@@ -465,8 +465,7 @@ fn gap_error(group: GroupId, index: u64) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, detail)
 }
 
-/// The database key of a log entry: the id of the group and the index. Both are big-endian, so that the keys sort like
-/// the log.
+/// A log entry's database key: the group id and the index. Both are big-endian, so that the keys sort like the log.
 fn log_key(group: GroupId, index: u64) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&group_key(group));

@@ -1,4 +1,4 @@
-//! The Raft logs and the votes of all groups of a node, in one RocksDB.
+//! Raft logs and votes for all groups on a node, in one RocksDB database.
 
 mod column_families;
 #[cfg(test)]

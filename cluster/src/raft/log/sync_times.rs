@@ -1,18 +1,18 @@
-//! The durations of the latest syncs of the log, from which a node learns that its disk is too slow for a role (INV-GRAY).
+//! Recent log sync times, from which a node learns that its disk is too slow for a role (INV-GRAY).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Multiple of the limit that consecutive slow syncs must take together. A single one must take twice as long.
 const SLOW_FACTOR: u32 = 5;
-/// Multiple of the limit after which a sync no longer shows the state of the disk. An idle node does not sync.
+/// Multiple of the limit after which a sync no longer reflects the disk's state. An idle node does not sync.
 const VALID_FACTOR: u32 = 20;
 
-/// The sync in progress, and the latest ones that have ended.
+/// The sync in progress, and the latest completed ones.
 #[derive(Debug, Default)]
 pub(super) struct SyncTimes {
     started_at: Option<Instant>,
-    /// The end and the duration of each sync, the latest first.
+    /// Each sync's end time and duration, the latest first.
     ended: VecDeque<(Instant, Duration)>,
 }
 

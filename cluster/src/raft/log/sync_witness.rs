@@ -15,7 +15,7 @@ use std::path::Path;
 use hearth_rocksdb::DB;
 use parking_lot::Mutex;
 
-/// Name of the file in the metadata folder.
+/// The file's name in the metadata directory.
 pub(super) const WITNESS_FILE: &str = "sync-count";
 /// Key of the counter in the default column family.
 const COUNT_KEY: &[u8] = b"sync-count";

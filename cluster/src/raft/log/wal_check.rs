@@ -144,8 +144,8 @@ fn find_written_end(file: &mut File) -> io::Result<u64> {
     }
 }
 
-/// Checks the records of a block that begins at `block_offset` in its file. The first incomplete record decides the
-/// result: it is the start of unwritten pages, the torn last write of a crash, which is harmless, or damage.
+/// Checks the records in a block that starts at `block_offset` in its file. The first incomplete record decides the result:
+/// it is the start of unwritten pages, the torn last write of a crash, which is harmless, or damage.
 fn check_block(block: &[u8], block_offset: u64, end: FileEnd) -> WalFileState {
     let is_last_block = block_offset + block.len() as u64 == end.size;
     let mut position = 0;
@@ -200,9 +200,9 @@ impl<'a> WalRecord<'a> {
             && self.crc_matches(self.size_bytes())
     }
 
-    /// Whether this incomplete record is explained by pages that a power failure has left unwritten. That is so if the
-    /// file has only zeros from the record on, or if the record extends into whole pages of zeros at the end of the file.
-    /// `offset` is the position of the record in its file.
+    /// Whether this incomplete record is explained by pages that a power failure has left unwritten. That is so if the file
+    /// has only zeros from the record on, or if the record extends into whole pages of zeros at the end of the file. `offset`
+    /// is the record's position in its file.
     fn is_unwritten(&self, offset: u64, end: FileEnd) -> bool {
         if offset >= end.written {
             return true;
@@ -227,7 +227,7 @@ impl<'a> WalRecord<'a> {
         !ends_with_file && !self.precedes_complete_record()
     }
 
-    /// Whether a complete record begins at any later byte of the block.
+    /// Whether a complete record starts at any later byte of the block.
     fn precedes_complete_record(&self) -> bool {
         (1..self.rest_of_block.len())
             .filter_map(|position| WalRecord::parse(&self.rest_of_block[position..]))

@@ -1,5 +1,5 @@
-//! Group commit: one thread syncs the write-ahead log. Everything that was written before a sync begins shares it,
-//! whatever the group.
+//! Group commit: one thread syncs the write-ahead log. All writes made before a sync starts share that sync, across all
+//! groups.
 
 use std::io;
 use std::sync::Arc;
@@ -24,9 +24,8 @@ enum SyncWaiter {
     Write(oneshot::Sender<io::Result<()>>),
 }
 
-/// A handle to the sync thread. Dropping the last handle waits until the thread has ended. No thread then uses the
-/// database after its last owner has dropped it, which matters because a process that ends while RocksDB is open
-/// aborts.
+/// A handle to the sync thread. Dropping the last handle waits until the thread has exited. No thread then uses the database
+/// after its last owner has dropped it, which matters because a process that exits while RocksDB is open aborts.
 #[derive(Clone, Debug)]
 pub(crate) struct WalSync(Arc<SyncThread>);
 
@@ -98,8 +97,8 @@ impl Drop for SyncThread {
     }
 }
 
-/// The loop of the sync thread: takes all waiters from the queue, syncs the write-ahead log once, and reports the result
-/// to each of them. After a failed sync, every later waiter receives that error. Ends when the queue is closed.
+/// The sync thread's loop: takes all waiters from the queue, syncs the write-ahead log once, and reports the result to each
+/// of them. After a failed sync, every later waiter receives that error. Ends when the queue is closed.
 fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>, times: &Mutex<SyncTimes>) {
     let mut batch = Vec::new();
     let mut failure: Option<String> = None;
@@ -147,7 +146,7 @@ async fn run_simulated(disk: crate::environment::SimDisk, mut queue: mpsc::Recei
 fn complete(waiter: SyncWaiter, result: io::Result<()>) {
     match waiter {
         SyncWaiter::Append(flushed) => flushed.io_completed(result),
-        // A caller that no longer waits needs no answer.
+        // A caller that no longer waits needs no result.
         SyncWaiter::Write(done) => drop(done.send(result)),
     }
 }

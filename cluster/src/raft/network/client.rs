@@ -31,16 +31,16 @@ use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};
 use crate::raft::state_machine::StateCheck;
 use crate::raft::types::{AppendResponse, LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
-/// How long a follower may take at least to sync and answer one append. openraft's own timeout suits a heartbeat, and is
-/// too short for an append with entries. Elections do not depend on this timeout.
+/// Minimum timeout for a follower to sync and acknowledge one append. openraft's own timeout suits a heartbeat, and is too
+/// short for an append with entries. Elections do not depend on this timeout.
 pub(in crate::raft) const APPEND_TIMEOUT_MIN: Duration = Duration::from_millis(1_200);
 /// Pause after a stream could not be opened. openraft pauses between attempts inside the request stream, but a refused
 /// connection never polls that stream. Without this pause openraft would retry in a busy loop.
 const REFUSED_STREAM_PAUSE: Duration = Duration::from_millis(RAFT_HEARTBEAT_MS);
 /// Highest rate at which a snapshot is sent, so that the log is still replicated meanwhile.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 256 << 20;
-/// Lowest expected rate at which a member restores a snapshot. The timeout grows accordingly, because a restore that
-/// times out begins again with the transfer.
+/// Lowest expected rate at which a member restores a snapshot. The timeout grows accordingly, because a restore that times
+/// out restarts the transfer.
 const RESTORE_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 type OutgoingSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
@@ -51,7 +51,7 @@ type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Format version of the payloads: openraft's messages as this build defines them, encoded with postcard.
 pub(in crate::raft) const PAYLOAD_VERSION: u32 = 1;
-/// Append requests of one stream that may wait for their answers.
+/// Maximum number of appends on one stream that may await a response.
 const STREAM_IN_FLIGHT_MAX: usize = 64;
 
 /// Creates the clients of one group.
@@ -102,8 +102,8 @@ enum ElectionRound {
 }
 
 impl PeerClient {
-    /// Returns a gRPC client for the member. Fails while calls to the member are paused, because it has never registered
-    /// and does not answer.
+    /// Returns a gRPC client for the member. Fails while calls to the member are paused, because it has never registered and
+    /// does not respond.
     fn client(&self) -> RpcResult<RaftClient<Channel>> {
         if self.network.peers.is_paused(self.target) {
             let detail = "the node has never registered, and does not respond";
@@ -113,8 +113,8 @@ impl PeerClient {
         client.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
-    /// Encodes a message of openraft as a request to the member. The request also carries the time of the group and the
-    /// state digest on which the majority agrees.
+    /// Encodes an openraft message as a request to the member. The request also carries the group time and the state digest
+    /// on which the majority agrees.
     fn request<T: Serialize>(&self, message: &T) -> RpcResult<v1::RaftRequest> {
         let payload = encode(message).map_err(network_error)?;
         Ok(v1::RaftRequest {
@@ -129,10 +129,10 @@ impl PeerClient {
         })
     }
 
-    /// Runs `call` with a client for the member, for at most `limit`, and returns the decoded answer. Records whether the
+    /// Runs `call` with a client for the member, for at most `limit`, and returns the decoded response. Records whether the
     /// member is reachable, and the state digest that it has sent.
     ///
-    /// The answer is refused if it comes from an old copy of the member's data folder, or is implausible for `sent`, the
+    /// The response is refused if it comes from an old copy of the member's data directory, or is implausible for `sent`, the
     /// vote in the request. `action` only names the call in a timeout error.
     async fn call<T, F>(
         &self,
@@ -162,8 +162,8 @@ impl PeerClient {
         }
     }
 
-    /// Asks the member for its vote or pre-vote. The request identifies this node's data folder, so that the member can
-    /// refuse a candidate whose folder is an old copy.
+    /// Asks the member for its vote or pre-vote. The request identifies this node's data directory, so that the member can
+    /// refuse a candidate whose data directory is an old copy.
     async fn request_vote(
         &self,
         rpc: &VoteRequest<TypeConfig>,
@@ -198,7 +198,7 @@ impl PeerClient {
         Ok(response)
     }
 
-    /// Refuses a response from a member whose data folder is a copy from before its last registration. Such a member has
+    /// Refuses a response from a member whose data directory is a copy from before its last registration. Such a member has
     /// lost its votes, and would acknowledge a leader that was replaced.
     fn check_folder(&self, response: &v1::RaftResponse) -> RpcResult<()> {
         if self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
@@ -212,10 +212,10 @@ impl PeerClient {
         RPCError::Timeout(Timeout { action, id: self.network.node.0, target: self.target.0, timeout })
     }
 
-    /// Opens a gRPC stream to the member for the appends of `input`. Returns a stream with the result of each append, in
-    /// the same order. The appends are sent only while the caller polls that stream.
+    /// Opens a gRPC stream to the member for the appends of `input`. Returns a stream with each append's result, in the same
+    /// order. The appends are sent only while the caller polls that stream.
     ///
-    /// If the connection is refused, the call pauses before it returns the error, because openraft retries at once.
+    /// If the connection is refused, the call pauses before it returns the error, because openraft retries immediately.
     async fn open_stream<S>(
         &self,
         input: S,
@@ -233,8 +233,8 @@ impl PeerClient {
             }
         };
 
-        // `forward_requests` passes each encoded append through `body` to the gRPC call. It also queues the append in
-        // `sent`, so that `StreamResponses` can match the next answer with it.
+        // `forward_requests` passes each encoded append through `body` to the gRPC call. It also queues the append in `sent`,
+        // so that `StreamResponses` can match the next response with it.
         let (body, mut body_receiver) = mpsc::channel(1);
         let requests = futures::stream::poll_fn(move |context| body_receiver.poll_recv(context));
         let (sent, unanswered) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
@@ -256,17 +256,17 @@ impl PeerClient {
             Some((result, answers))
         });
 
-        // All streams to a member share one position in the log. The results own `input`, because the connection may
-        // poll its body after openraft has abandoned the stream. It would then consume entries of the next stream, and
-        // the member of an idle group would never receive them (INV-RECOVER).
+        // All streams to a member share one position in the log. The results own `input`, because the connection may poll its
+        // body after openraft has abandoned the stream. It would then consume the next stream's entries, and the member of an
+        // idle group would never receive them (INV-RECOVER).
         let forwarding = self.clone().forward_requests(input, body, sent);
-        // `take_until` only drives the forwarding. The end of the input must not cut off the answers that are still due.
+        // `take_until` only drives the forwarding. The end of the input must not cut off the responses that are still due.
         let endless_forwarding = forwarding.then(|()| std::future::pending::<()>());
         Ok(Box::pin(results.take_until(endless_forwarding)))
     }
 
-    /// Encodes each append of `input`, and passes it to `body`, the request stream of the gRPC call. Before that, queues
-    /// the append's vote and log positions in `sent`, which are needed to interpret its answer.
+    /// Encodes each append of `input`, and passes it to `body`, the gRPC call's request stream. Before that, queues the
+    /// append's vote and log positions in `sent`, which are needed to interpret its response.
     ///
     /// Ends when `input` or the call ends, or at an append that cannot be sent.
     async fn forward_requests(
@@ -381,8 +381,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         self.call(RPCTypes::TransferLeader, option.soft_ttl(), req.from_leader(), transfer).await
     }
 
-    /// Sends a snapshot to the member, and waits until the member has installed it, or until `cancel` resolves. The
-    /// timeout grows with the size of the file, because the member restores the state before it answers.
+    /// Sends a snapshot to the member, and waits until the member has installed it, or until `cancel` resolves. The timeout
+    /// grows with the file size, because the member restores the state before it responds.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -452,7 +452,7 @@ async fn send_snapshot(
 /// Reads a snapshot file in chunks, at a limited rate.
 struct ChunkReader {
     snapshot: SnapshotFile,
-    /// Where the next chunk begins.
+    /// Where the next chunk starts.
     offset: u64,
     limiter: RateLimiter,
 }
@@ -489,13 +489,13 @@ impl ChunkReader {
     }
 }
 
-/// The answers of a member to a stream of appends. They arrive in the order of the appends.
+/// A member's responses to an append stream. They arrive in append order.
 struct StreamResponses {
     peer: PeerClient,
     responses: Streaming<v1::RaftResponse>,
-    /// The appends that were sent and have no answer yet, the oldest first.
+    /// Sent appends that await a response, oldest first.
     unanswered: mpsc::Receiver<SentAppend>,
-    /// Timeout of each answer.
+    /// Timeout for each response.
     limit: Duration,
     has_ended: bool,
 }
@@ -506,7 +506,7 @@ impl StreamResponses {
         if self.has_ended {
             return None;
         }
-        // Without a request in flight no answer is due, so the timeout has not started.
+        // Without a request in flight no response is due, so the timeout has not started.
         let append = self.unanswered.recv().await?;
         let result = match tokio::time::timeout(self.limit, self.responses.message()).await {
             Ok(Ok(Some(response))) => self.read_result(&append, &response),
@@ -524,8 +524,7 @@ impl StreamResponses {
     }
 
     /// Converts the member's response to `append` into the result that openraft expects, and records the member's state
-    /// digest for the comparison of the replicas. Fails if the response is implausible, or comes from an old copy of a
-    /// data folder.
+    /// digest for replica comparison. Fails if the response is implausible, or comes from an old copy of a data directory.
     fn read_result(
         &self,
         append: &SentAppend,
@@ -538,10 +537,10 @@ impl StreamResponses {
     }
 }
 
-/// What the leader remembers of an append until its answer arrives.
+/// What the leader remembers about an append until its response arrives.
 struct SentAppend {
     vote: Vote,
-    /// The entry that precedes those of the append. `None` at the beginning of the log.
+    /// The entry that precedes the appended entries. `None` at the start of the log.
     previous: Option<LogId>,
     /// The last entry that the member has if it accepts the append.
     last: Option<LogId>,
@@ -553,7 +552,7 @@ impl SentAppend {
         Self { vote: request.vote, previous: request.prev_log_id, last }
     }
 
-    /// Converts the member's answer to the result that openraft expects.
+    /// Converts the member's response to the result that openraft expects.
     fn result(&self, answer: AppendResponse) -> RpcResult<AppendResult<TypeConfig>> {
         match (answer, self.previous) {
             (AppendResponse::Accepted, _) => Ok(Ok(self.last)),
@@ -566,7 +565,7 @@ impl SentAppend {
     }
 }
 
-/// Decodes a member's answer, and checks that it is plausible for a request that contained the vote `sent`.
+/// Decodes a member's response, and checks that it is plausible for a request that contained the vote `sent`.
 fn read_response<T: DeserializeOwned + PeerResponse>(
     response: &v1::RaftResponse,
     sent: &Vote,
@@ -580,7 +579,7 @@ fn network_error(error: impl std::error::Error + 'static) -> RPCError<TypeConfig
     RPCError::Network(NetworkError::new(&error))
 }
 
-/// Converts the error of a call to the type that openraft expects from the transfer of a snapshot.
+/// Converts an RPC error to the type that openraft expects from a snapshot transfer.
 fn streaming_error(error: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
     match error {
         RPCError::Timeout(error) => StreamingError::Timeout(error),

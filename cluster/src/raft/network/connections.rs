@@ -21,10 +21,10 @@ use crate::state::State;
 
 /// Idle time after which a keep-alive is sent to a peer. It detects a connection that a partition has cut.
 const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(600);
-/// Number of election timeouts that a peer may take to answer a keep-alive. A peer that is only busy keeps its
+/// Number of election timeouts that a peer may take to respond to a keep-alive. A peer that is only busy keeps its
 /// connection.
 const ELECTION_TIMEOUTS_PER_ANSWER: u32 = 3;
-/// How long a peer may take to answer a keep-alive, with the default election timeout.
+/// How long a peer may take to respond to a keep-alive, with the default election timeout.
 const PEER_ANSWER_TIMEOUT: Duration =
     Duration::from_millis(RAFT_ELECTION_MS_MAX).saturating_mul(ELECTION_TIMEOUTS_PER_ANSWER);
 
@@ -54,13 +54,13 @@ pub(crate) struct Peers(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     epoch: ClusterEpoch,
-    /// Identifies the data folder of this node to other members.
+    /// Identifies this node's data directory to other members.
     folder: v1::DataFolder,
-    /// Whether a leader has registered this process, and so confirmed that its folder is current.
+    /// Whether a leader has registered this process, and so confirmed that its data directory is current.
     is_registered: AtomicBool,
     control: Arc<ControlCopies>,
     tls: Option<Tls>,
-    /// How long a peer may take to answer a keep-alive. It grows with the election timeout.
+    /// How long a peer may take to respond to a keep-alive. It grows with the election timeout.
     answer_timeout: Duration,
     introduced: Mutex<FxHashMap<NodeId, IntroducedAddress>>,
     channels: Mutex<FxHashMap<NodeId, PeerChannel>>,
@@ -75,7 +75,7 @@ struct PeerChannel {
     channel: Channel,
 }
 
-/// The times of the first and the last failed call to a node since its last answer.
+/// The times of the first and the last failed call to a node since its last response.
 #[derive(Clone, Copy, Debug)]
 struct FailedCalls {
     first_at: Instant,
@@ -91,8 +91,8 @@ pub(crate) enum AddressSource {
     Relayed,
 }
 
-/// An address that a member has sent. It is used until the control state has an address from the same start or a later
-/// one. It may be wrong, so it expires unless the node repeats it or answers there.
+/// An address that a member has sent. It is used until the control state has an address from the same start or a later one.
+/// It may be wrong, so it expires unless the node repeats it or responds there.
 #[derive(Clone, Debug)]
 struct IntroducedAddress {
     address: String,
@@ -144,7 +144,7 @@ impl Peers {
         Bytes::copy_from_slice(&self.0.epoch.0)
     }
 
-    /// The boot id and the start count of this process, by which other members recognise an old copy of a data folder.
+    /// This process's boot id and start count, which other members use to detect an old copy of a data directory.
     pub(in crate::raft) fn own_folder(&self) -> v1::DataFolder {
         self.0.folder.clone()
     }
@@ -154,9 +154,9 @@ impl Peers {
         self.0.is_registered.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the identity of this node's data folder until a leader has registered this process, and `None` afterwards.
-    /// Until then the folder may be an old copy that has lost votes. Answers to appends contain the identity, so that a
-    /// leader can detect such a copy and ignore its answers.
+    /// Returns the identity of this node's data directory until a leader has registered this process, and `None` afterwards.
+    /// Until then the data directory may be an old copy that has lost votes. Append responses contain the identity, so that a
+    /// leader can detect such a copy and ignore its responses.
     pub(in crate::raft) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
         if self.0.is_registered.load(Ordering::Relaxed) {
             return None;
@@ -164,8 +164,8 @@ impl Peers {
         Some(self.own_folder())
     }
 
-    /// Whether the data folder that `node` has named in a message is a copy from before the node's last registration.
-    /// Returns false if the message names no folder.
+    /// Whether the data directory that `node` has named in a message is a copy from before the node's last registration.
+    /// Returns false if the message names no data directory.
     pub(in crate::raft) fn is_old_folder(&self, node: NodeId, folder: Option<&v1::DataFolder>) -> bool {
         let Some(folder) = folder else { return false };
         let control = self.0.control.read();
@@ -224,8 +224,7 @@ impl Peers {
         introduced.filter(IntroducedAddress::is_valid)
     }
 
-    /// Records the address of a node from an introduction, the message with which nodes exchange addresses without a
-    /// leader.
+    /// Records a node's address from an introduction, the message with which nodes exchange addresses without a leader.
     ///
     /// `start_count` is the number of the node's start at which it got the address. A known address is replaced only by
     /// one from a later start, so that a delayed message has no effect. An address is also ignored if it is too long or
@@ -258,14 +257,14 @@ impl Peers {
         }
     }
 
-    /// Records whether a node has answered a call, for [`Self::is_unreachable`] and [`Self::is_paused`]. An answer also
+    /// Records whether a node has responded to a call, for [`Self::is_unreachable`] and [`Self::is_paused`]. A response also
     /// keeps the node's address from an introduction from expiring.
     pub(crate) fn record_call(&self, node: NodeId, has_answered: bool) {
         let now = Instant::now();
         let mut failed_calls = self.0.failed_calls.lock();
         if has_answered {
             failed_calls.remove(&node);
-            // An answer confirms the address from an introduction.
+            // A response confirms the address from an introduction.
             let mut introduced = self.0.introduced.lock();
             if let Some(introduced) = introduced.get_mut(&node)
                 && introduced.is_valid()
@@ -403,7 +402,7 @@ pub(crate) fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     endpoint_with_timeout(address, PEER_ANSWER_TIMEOUT)
 }
 
-/// Configures a connection to `address`. The peer may take `answer_timeout` to answer a keep-alive, and half of that time
+/// Configures a connection to `address`. The peer may take `answer_timeout` to respond to a keep-alive, and half of that time
 /// to accept the connection.
 fn endpoint_with_timeout(address: &str, answer_timeout: Duration) -> Result<Endpoint, AddressError> {
     let endpoint =

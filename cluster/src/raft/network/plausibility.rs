@@ -1,5 +1,5 @@
-//! Checks of the Raft messages that other members send. openraft trusts them and stores their content, so a single wrong
-//! message could stop a group for good.
+//! Validation of Raft messages from other members. openraft trusts them and stores their content, so a single wrong message
+//! could stop a group permanently.
 
 use std::cmp::Ordering;
 
@@ -88,7 +88,7 @@ impl LocalKnowledge {
         Ok(())
     }
 
-    /// Checks the sender, the commit index, and the positions and contents of the entries of an append.
+    /// Checks an append's sender and commit index, and its entries' positions and contents.
     pub(in crate::raft) fn check_append(
         &self,
         append: &AppendEntriesRequest<TypeConfig>,
@@ -116,7 +116,7 @@ impl LocalKnowledge {
         append: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), ImplausibleMessage> {
         // A replaced leader may have entries that were never committed, so they are not compared with the commit index.
-        // openraft answers that leader with the higher vote.
+        // openraft responds to that leader with the higher vote.
         let may_lead = append.vote >= self.vote;
         let committed = if may_lead { self.committed } else { None };
 
@@ -132,8 +132,8 @@ impl LocalKnowledge {
         require(is_contiguous(append), "a gap between its entries")
     }
 
-    /// Checks the sender of a snapshot and its metadata. The last entry of the snapshot must be consistent with the
-    /// committed entries, and its membership must be valid and come from an entry that the snapshot includes.
+    /// Checks a snapshot's sender and metadata. The snapshot's last entry must be consistent with the committed entries, and
+    /// its membership must be valid and come from an entry that the snapshot includes.
     pub(in crate::raft) fn check_snapshot(
         &self,
         vote: &Vote,
@@ -243,9 +243,9 @@ pub(super) fn check_vote(vote: &Vote, own_term: u64) -> Result<(), ImplausibleMe
     Ok(())
 }
 
-/// An answer of another member, which may contain a vote.
+/// A response from another member, which may contain a vote.
 pub(super) trait PeerResponse {
-    /// Checks the answer to a request with the vote `sent`.
+    /// Checks the response to a request with the vote `sent`.
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage>;
 }
 
@@ -271,7 +271,7 @@ impl PeerResponse for AppendResponse {
 }
 
 impl PeerResponse for TransferLeaderResponse<TypeConfig> {
-    /// Accepts every answer, because its content is only logged.
+    /// Accepts every response, because its content is only logged.
     fn check(&self, _: &Vote) -> Result<(), ImplausibleMessage> {
         Ok(())
     }

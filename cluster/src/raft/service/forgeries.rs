@@ -89,7 +89,7 @@ impl Forger {
         ]
     }
 
-    /// A heartbeat of the next leader, according to which the state of the receiver differs from that of the majority.
+    /// A heartbeat from the next leader, which reports that the receiver's state differs from the majority's.
     pub(crate) fn wrong_digest(&self) -> Option<v1::RaftRequest> {
         let own = self.group.state_check().own()?;
         let (vote, _) = self.next_leader();
@@ -157,7 +157,7 @@ impl Forger {
         ]
     }
 
-    /// The vote of the sender as the leader of a later term, and the last entry that the receiver has committed.
+    /// The sender's vote as the leader in a later term, and the last entry that the receiver has committed.
     fn next_leader(&self) -> (Vote, LogId) {
         let LogProgress { vote, committed, .. } = self.group.log_state();
         (Vote::new_committed(vote.leader_id.term + 100, self.sender.0), committed.unwrap())

@@ -1,4 +1,4 @@
-//! Server side of the Raft transport: checks the messages of other members and passes them to their groups.
+//! Server side of the Raft transport: checks messages from other members and passes them to their groups.
 
 #[cfg(test)]
 pub(crate) mod forgeries;
@@ -40,13 +40,13 @@ const _: () = assert!(
 
 type MessageStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Serves the Raft calls of every group of this node.
+/// Serves Raft calls for every group on this node.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftService {
     epoch: ClusterEpoch,
     node: NodeId,
     peers: Peers,
-    /// All groups of this node, beginning with the control group. A storage node has none.
+    /// All groups on this node, the control group first. A storage node has none.
     groups: watch::Receiver<Vec<Arc<Group>>>,
     /// Notified when a message arrives at a node that runs no group. The sender takes the node for a member.
     groups_needed: Arc<Notify>,
@@ -113,8 +113,8 @@ impl RaftService {
         let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
     }
 
-    /// Passes a stream of appends to the group that its first message names, and returns the stream of answers. Returns
-    /// an error if the first message is refused. A later message that is refused ends the stream.
+    /// Passes a stream of appends to the group that its first message names, and returns the response stream. Returns an
+    /// error if the first message is refused. A later message that is refused ends the stream.
     async fn answer_stream(
         self,
         mut requests: MessageStream<v1::RaftRequest>,
@@ -135,9 +135,8 @@ impl RaftService {
         Ok(results.map(move |result| stream.respond(&group, result)).boxed())
     }
 
-    /// Builds the response to an append. It includes this member's state digest, with which the leader compares the
-    /// members. Until this process is registered, it also identifies the data folder, so that the leader can detect an
-    /// old copy.
+    /// Builds the response to an append. It includes this member's state digest, with which the leader compares the members.
+    /// Until this process is registered, it also identifies the data directory, so that the leader can detect an old copy.
     fn respond_to_append<T: Serialize>(
         &self,
         group: &Group,
@@ -149,9 +148,9 @@ impl RaftService {
         Ok(response)
     }
 
-    /// Builds the response to a request for a vote or pre-vote. It includes this node's clock and its time of the group,
-    /// from which a new leader determines the time. It also identifies the data folder, so that the vote of an old copy
-    /// does not count.
+    /// Builds the response to a request for a vote or pre-vote. It includes this node's clock and its group time, from which
+    /// a new leader determines the time. It also identifies the data directory, so that a vote from an old copy does not
+    /// count.
     fn respond_to_candidate<T: Serialize>(
         &self,
         group: &Group,
@@ -165,8 +164,8 @@ impl RaftService {
         Ok(response)
     }
 
-    /// Decodes the message of another member, and returns it with the group that it is for. Refuses a message that is
-    /// implausible, comes from a removed node, or comes from a candidate with an old copy of its data folder.
+    /// Decodes a message from another member, and returns it with the group that it is for. Refuses a message that is
+    /// implausible, comes from a removed node, or comes from a candidate with an old copy of its data directory.
     ///
     /// The leader's time in an append is recorded even if the append is then refused.
     fn decode_request<T: PeerMessage>(&self, request: &v1::RaftRequest) -> Result<(Arc<Group>, T), Status> {
@@ -233,16 +232,16 @@ impl RaftService {
     }
 }
 
-/// A stream of appends from the leader of one group.
+/// An append stream from one group's leader.
 struct AppendStream {
     service: RaftService,
     group_id: u32,
-    /// The reports of the appends without an answer. Each append is answered, in the order of the appends.
+    /// Commit reports for the appends that await a response. Every append gets a response, in append order.
     reports: Mutex<VecDeque<CommitReport>>,
 }
 
 impl AppendStream {
-    /// Decodes and checks the next append, and queues its commit report until the append is answered. Returns `None` if
+    /// Decodes and checks the next append, and queues its commit report until the append has a response. Returns `None` if
     /// the stream has broken, changes to another group, or has a message that is refused. The stream then ends, and the
     /// sender opens a new one.
     fn accept(&self, request: Result<v1::RaftRequest, Status>) -> Option<AppendEntriesRequest<TypeConfig>> {
@@ -471,7 +470,7 @@ async fn verify_received(
     }
 }
 
-/// Refuses a candidate while the data folder of this node may be an old copy, which lacks votes and entries.
+/// Refuses a candidate while this node's data directory may be an old copy that is missing votes and entries.
 fn check_may_vote(group: &Group) -> Result<(), Status> {
     if !group.may_vote() {
         return Err(Status::unavailable("this node is verifying its data directory"));
@@ -479,7 +478,7 @@ fn check_may_vote(group: &Group) -> Result<(), Status> {
     Ok(())
 }
 
-/// Encodes an answer as the payload of a response whose other fields are empty.
+/// Encodes a message as the payload of a response whose other fields are empty.
 fn respond<T: Serialize>(answer: &T) -> Result<Response<v1::RaftResponse>, Status> {
     let payload = encode(answer).map_err(|error| Status::internal(error.to_string()))?;
     Ok(Response::new(v1::RaftResponse { payload: payload.into(), ..Default::default() }))

@@ -1,4 +1,4 @@
-//! A reader of a shared file. It has its own offset, so that several readers do not disturb each other.
+//! A shared-file reader with its own offset, so that concurrent readers do not interfere.
 
 use std::fs::File;
 use std::io::{self, Read};

@@ -4,8 +4,8 @@
 //!
 //! - magic `HEARTHRS`, format (u32), group (u32), newest command version that contributed to the state (u32)
 //! - length (u32) and content of the metadata, encoded with postcard
-//! - for each record: length of the key (u32), length of the value (u32), key, value
-//! - end marker `u32::MAX`, number of records (u64), CRC-32 of all bytes before it (u32)
+//! - for each record: key length (u32), value length (u32), key, value
+//! - end marker `u32::MAX`, record count (u64), CRC-32 of all bytes before it (u32)
 
 mod file_cursor;
 mod rate_limiter;
@@ -32,12 +32,11 @@ use super::replicated_state::ReplicatedState;
 use super::types::{SnapshotMeta, decode, encode};
 use crate::state::command;
 
-/// Number of written bytes after which a snapshot file is synced. Syncs of the log wait behind that sync, so it must
-/// stay short.
+/// Number of written bytes after which a snapshot file is synced. Log syncs wait behind that sync, so it must stay short.
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 /// Bytes of a snapshot in one message.
 pub(in crate::raft) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// Timeout of one attempt to transfer a snapshot. The next attempt continues where it has ended.
+/// Timeout for one snapshot transfer attempt. The next attempt resumes where the previous one stopped.
 pub(in crate::raft) const SNAPSHOT_SEND_MS: u64 = 120_000;
 /// Size of the buffer through which a snapshot file is read or written.
 const FILE_BUFFER_BYTES: usize = 1 << 20;
@@ -61,7 +60,7 @@ pub(crate) struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// Whether the last four bytes of the file are the CRC-32 of all others.
+    /// Whether the file's last four bytes are the CRC-32 of all others.
     fn has_valid_checksum(&self) -> io::Result<bool> {
         let Some(checked_bytes) = self.size_bytes.checked_sub(4) else { return Ok(false) };
         let mut crc = crc32fast::Hasher::new();
@@ -203,7 +202,7 @@ pub(super) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Begins a snapshot in `file` by writing everything that precedes the records.
+    /// Starts a snapshot in `file` by writing everything that precedes the records.
     pub(super) fn create(
         file: File,
         group: GroupId,

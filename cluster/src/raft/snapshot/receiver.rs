@@ -1,5 +1,5 @@
-//! Receives a snapshot from the leader. If the transfer breaks, the received part is kept, and the next transfer
-//! continues after it.
+//! Receives a snapshot from the leader. If the transfer breaks, the received part is kept, and the next transfer resumes from
+//! there.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -111,7 +111,7 @@ impl SnapshotReceiver {
         self.take_complete_file(header.checksum)
     }
 
-    /// Takes the completely received file out of the receiver, and checks that it ends with the checksum of its header.
+    /// Takes the completely received file out of the receiver, and checks that it ends with the checksum given in its header.
     fn take_complete_file(&mut self, expected_checksum: u32) -> Result<ReceivedSnapshot, Status> {
         // If the transfer fails from here on, the next one starts at the beginning.
         self.partial = None;

@@ -1,4 +1,4 @@
-//! The rate at which a snapshot is written while the log grows.
+//! Snapshot write rate, adapted to log growth.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,20 +11,20 @@ const SNAPSHOT_WRITE_BYTES_PER_SECOND: u64 = 64 << 20;
 /// The slowest rate of writing a snapshot. While many entries are applied, it is written twice as fast as the log
 /// grows.
 const SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN: u64 = 16 << 20;
-/// Each byte per second of the log lowers the rate of a snapshot by this many. The rate thus reaches its minimum exactly
-/// where twice the rate of the log takes over.
+/// Each byte per second of log growth lowers the snapshot rate by this many bytes per second. The rate thus reaches its
+/// minimum exactly where twice the log rate takes over.
 const SLOWDOWN_FACTOR: u64 = 6;
 /// Shortest period over which the writer of a snapshot measures how fast the log grows.
 const MEASUREMENT_PERIOD_MIN: Duration = Duration::from_millis(100);
 
-/// Limits the rate at which a snapshot is written: the faster the log grows, the lower, because both need the same
-/// processor and disk. The rate is always high enough to end the snapshot long before the next one is due.
+/// Limits the rate at which a snapshot is written: the faster the log grows, the lower, because both need the same processor
+/// and disk. The rate is always high enough to finish the snapshot long before the next one is due.
 #[derive(Debug)]
 pub(in crate::raft) struct SnapshotRate {
     limiter: RateLimiter,
-    /// Log bytes that were applied since the last snapshot began.
+    /// Log bytes that were applied since the last snapshot started.
     applied_bytes: Arc<AtomicU64>,
-    /// When the current period of measurement began.
+    /// When the current measurement period started.
     measured_at: Instant,
     /// The value of `applied_bytes` at that time.
     measured_bytes: u64,
@@ -43,7 +43,7 @@ impl SnapshotRate {
         let period = now.saturating_duration_since(self.measured_at);
         if period >= MEASUREMENT_PERIOD_MIN {
             let applied_bytes = self.applied_bytes.load(Ordering::Relaxed);
-            // The counter returns to zero when another snapshot begins.
+            // The counter returns to zero when another snapshot starts.
             let growth_bytes = applied_bytes.saturating_sub(self.measured_bytes);
             let log_bytes_per_second = u128::from(growth_bytes) * 1_000_000 / period.as_micros();
             let log_bytes_per_second = u64::try_from(log_bytes_per_second).unwrap_or(u64::MAX);
@@ -61,8 +61,8 @@ impl SnapshotRate {
 fn snapshot_rate(log_rate: u64) -> u64 {
     let slowdown = log_rate.saturating_mul(SLOWDOWN_FACTOR);
     let slowed_rate = SNAPSHOT_WRITE_BYTES_PER_SECOND.saturating_sub(slowdown);
-    // The next snapshot is due when the log has grown by the size of this snapshot. Writing at twice the rate of the
-    // log ends this snapshot before that.
+    // The next snapshot is due when the log has grown by the size of this snapshot. Writing at twice the log rate finishes
+    // this snapshot before that.
     let required_rate = log_rate.saturating_mul(2);
     slowed_rate.max(required_rate).max(SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN)
 }

@@ -1,7 +1,7 @@
 //! Events from the entries that are applied on this node.
 //!
-//! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins of
-//! its blocks; and the storage nodes that follow the control group.
+//! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins on its blocks;
+//! and the storage nodes that follow the control group.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ pub(crate) struct ApplyEvents {
 }
 
 impl ApplyEvents {
-    /// Publishes the effects of an applied entry: wakes the calls that wait for its ended claims, queues its changed pins
-    /// for the store, and notifies the subscribers of the state.
+    /// Publishes an applied entry's effects: wakes the calls that wait for its ended claims, queues its changed pins for the
+    /// store, and notifies state subscribers.
     pub(crate) fn publish(&self, effects: ApplyEffects) {
         if !effects.ended_claims.is_empty() {
             self.claim_waiters.wake(&effects.ended_claims);

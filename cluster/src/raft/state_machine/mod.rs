@@ -1,4 +1,4 @@
-//! State machine of one group: the pure [`State`](crate::state::State) in memory, and its snapshots.
+//! One group's state machine: the pure [`State`](crate::state::State) in memory, and its snapshots.
 //!
 //! Applied state is not written to disk separately. After a restart it is the last snapshot plus the log after it.
 
@@ -49,12 +49,12 @@ pub(crate) struct StateMachine {
     group: GroupId,
     replicated: Arc<RwLock<ReplicatedState>>,
     snapshots: Arc<SnapshotFolder>,
-    /// Log bytes that were applied since the last snapshot began.
+    /// Log bytes that were applied since the last snapshot started.
     unsnapshotted_bytes: Arc<AtomicU64>,
     /// The replicated time, for readers that must not wait for the lock of the state.
     time_ms: Arc<AtomicU64>,
     apply_events: Arc<ApplyEvents>,
-    /// Number of snapshots that have begun, from which each snapshot takes its own number.
+    /// Number of snapshots that have started, from which each snapshot takes its own number.
     snapshots_started: Arc<AtomicU64>,
     state_check: StateCheck,
     /// Whether entries may be missing, as in openraft's test suite.
@@ -118,8 +118,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Applies all entries of the log that follow the state, including those that may not be committed. This is only for
-    /// the recovery of a cluster, while the group does not run.
+    /// Applies all log entries that follow the state, including those that may not be committed. This is only for cluster
+    /// recovery, while the group does not run.
     pub(super) fn apply_log(&self, log: &LogStore) -> io::Result<()> {
         log.visit_after(self.applied(), |entry| self.apply_entry(entry).map(drop))
     }
@@ -162,7 +162,7 @@ impl StateMachine {
         self.replicated.clone()
     }
 
-    /// The folder for snapshots, including those that are being received.
+    /// The directory for snapshots, including those that are being received.
     pub(super) fn snapshots(&self) -> Arc<SnapshotFolder> {
         self.snapshots.clone()
     }
@@ -272,7 +272,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// result.
     async fn get_snapshot_builder(&mut self) -> PendingSnapshot {
         self.unsnapshotted_bytes.store(0, Ordering::Relaxed);
-        // The job begins before this call returns, because the snapshot must not contain entries that are applied later.
+        // The job starts before this call returns, because the snapshot must not contain entries that are applied later.
         let job = SnapshotJob::begin(self);
         PendingSnapshot { task: Some(spawn_blocking(move || job.write())) }
     }
@@ -316,16 +316,16 @@ impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
     }
 }
 
-/// Writes a snapshot of the moment at which the job began.
+/// Writes a snapshot of the state as of the job's start.
 struct SnapshotJob {
     group: GroupId,
     replicated: Arc<RwLock<ReplicatedState>>,
     snapshots: Arc<SnapshotFolder>,
-    /// Log bytes that were applied since the job began.
+    /// Log bytes that were applied since the job started.
     applied_bytes: Arc<AtomicU64>,
     meta: SnapshotMeta,
     required_version: u32,
-    /// The records other than blocks, which were copied when the job began.
+    /// The records other than blocks, which were copied when the job started.
     records: Vec<(RecordKey, Vec<u8>)>,
     /// The position among the blocks, which are read piece by piece. `None` in the control group, which has no blocks.
     cursor: Option<SnapshotCursor>,
@@ -444,7 +444,7 @@ fn adopt_received(
     }
 }
 
-/// What a received snapshot file says about itself.
+/// The metadata read from a received snapshot file.
 #[derive(Debug)]
 pub(super) struct VerifiedSnapshot {
     pub(super) meta: SnapshotMeta,

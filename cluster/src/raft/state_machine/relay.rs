@@ -1,4 +1,4 @@
-//! The control state for nodes that are no members of the control group.
+//! The control state for nodes that are not members of the control group.
 //!
 //! A directory node keeps the entries that it has applied last ([`AppliedEntries`]) and relays them. A storage node
 //! applies them to a second copy of the state ([`ControlCopies`]). Both copies contain only committed entries, so the
@@ -26,7 +26,7 @@ const APPLIED_BYTES_MAX: usize = 8 << 20;
 /// A message takes no further entry once its entries have this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// The control state as it is sent and stored. The order of the fields is a part of the format.
+/// The control state as it is sent and stored. The field order is part of the format.
 #[derive(Serialize, Deserialize)]
 struct ControlImage {
     applied: Option<LogId>,
@@ -50,7 +50,7 @@ pub(crate) struct AppliedEntries(Mutex<EntryWindow>);
 #[derive(Debug, Default)]
 struct EntryWindow {
     first_index: u64,
-    /// Consecutive entries, beginning at `first_index`.
+    /// Consecutive entries, starting at `first_index`.
     entries: VecDeque<Bytes>,
     /// The total size of the entries.
     bytes: usize,
@@ -94,7 +94,7 @@ impl AppliedEntries {
     }
 }
 
-/// The copies of the control state on this node: that of its Raft group, and the relayed one.
+/// The local copies of the control state: the Raft group's copy, and the relayed one.
 #[derive(Debug)]
 pub(crate) struct ControlCopies {
     own: Arc<RwLock<ReplicatedState>>,

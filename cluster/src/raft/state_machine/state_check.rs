@@ -1,8 +1,8 @@
 //! Comparison of a group's replicas, which reveals a member whose state has become wrong.
 //!
-//! The log contains entries at which every member computes a digest of its state. Members send theirs with answers to
-//! the leader. The leader sends the digest of the majority with its appends. A member with another digest has to leave
-//! the cluster and join again (INV-MEMBER).
+//! The log contains entries at which every member computes a digest of its state. Members send theirs in their responses to
+//! the leader. The leader sends the majority digest with its appends. A member with another digest has to leave the cluster
+//! and join again (INV-MEMBER).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use hearth_proto::limits::RAFT_HEARTBEAT_MS;
 use hearth_proto::{NodeId, v1};
 use parking_lot::Mutex;
 
-/// How long all appends must contain the same digest of the majority before it counts. A member discards its metadata
-/// because of that digest, so a single wrong message must not suffice.
+/// How long all appends must contain the same majority digest before it counts. A member discards its metadata because of
+/// that digest, so a single wrong message must not suffice.
 const AGREEMENT_DELAY: Duration = Duration::from_millis(500);
 
 const _: () = assert!(
@@ -33,7 +33,7 @@ struct Digests {
     /// The digest on which the majority agrees.
     agreed: Option<v1::StateDigest>,
     reported: Option<ReportedDigest>,
-    /// When this node began the last comparison, or first checked as a leader whether one is due.
+    /// When this node started the last comparison, or first checked as a leader whether one is due.
     interval_start: Option<Instant>,
 }
 
@@ -66,7 +66,7 @@ impl StateCheck {
         self.0.lock().agreed
     }
 
-    /// Records the digest that an append of the leader reports as that of the majority.
+    /// Records the majority digest that the leader reports in an append.
     ///
     /// This member accepts the digest only after all appends have contained it for [`AGREEMENT_DELAY`], because a single
     /// wrong message must not make it discard its metadata. An append with another digest, or with none, restarts the delay.
@@ -86,9 +86,9 @@ impl StateCheck {
         }
     }
 
-    /// Records the digest that more than half of the group's `member_count` members have computed at the same entry as
-    /// the agreed one, if there is such a digest. Only a leader calls this, because only a leader receives the digests of
-    /// the others.
+    /// Records the digest that more than half of the group's `member_count` members have computed at the same entry as the
+    /// agreed one, if there is such a digest. Only a leader calls this, because only a leader receives the other members'
+    /// digests.
     pub(in crate::raft) fn compare(&self, member_count: usize) {
         let mut digests = self.0.lock();
         let mut counts: BTreeMap<(u64, u64), usize> = BTreeMap::new();
@@ -105,8 +105,8 @@ impl StateCheck {
         }
     }
 
-    /// Returns the log index of the last comparison, if this member's digest at that index differs from the digest of the
-    /// majority. Digests from different indexes are not compared.
+    /// Returns the log index of the last comparison, if this member's digest at that index differs from the majority digest.
+    /// Digests from different indexes are not compared.
     pub(in crate::raft) fn diverged_at(&self) -> Option<u64> {
         let digests = self.0.lock();
         let own = digests.own?;
@@ -117,8 +117,8 @@ impl StateCheck {
         None
     }
 
-    /// Returns whether the leader should append an entry at which the members compare their states. If so, the next
-    /// interval begins.
+    /// Returns whether the leader should append an entry at which the members compare their states. If so, the next interval
+    /// starts.
     ///
     /// A comparison is due once `interval` has passed, and only if entries were applied since the last comparison.
     pub(in crate::raft) fn begin_if_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {

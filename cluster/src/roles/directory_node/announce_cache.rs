@@ -1,5 +1,5 @@
-//! Cache of blocks that other nodes announced, for the time until the directory contains them. It has no I/O
-//! and no clock: callers pass the time.
+//! Cache of blocks that other nodes announced, kept until the directory lists them. It has no I/O and no clock: callers pass
+//! the time.
 
 use std::time::{Duration, Instant};
 
@@ -42,8 +42,7 @@ struct CachedAnnouncement {
 
 impl AnnounceCache {
     /// Records that the node in `replica` has announced `blocks`, which replaces earlier announcements of them. When the
-    /// current generation of the cache is full or old, a new one begins, and the announcements of the oldest one are
-    /// dropped.
+    /// current cache generation is full or old, a new one starts, and the oldest generation's announcements are dropped.
     pub(crate) fn insert(
         &mut self,
         now: Instant,

@@ -1,4 +1,4 @@
-//! Claims that need the directory: it shows whether the block is stored, and notifies the calls that wait.
+//! Claim operations that need the directory, which shows whether a block is stored and notifies the waiting calls.
 
 use std::time::Instant;
 
@@ -35,8 +35,8 @@ impl DirectoryNode {
                 return Ok(outcome);
             }
 
-            // The answer waits until this node has applied its log entry, so that a later wait or lookup on this node
-            // sees the other client's claim, or the stored block.
+            // The response waits until this node has applied its log entry, so that a later wait or lookup on this node sees
+            // the other client's claim, or the stored block.
             let is_applied = self.reads.wait_applied(group, log_index, deadline).await.is_ok();
             if !is_applied || !matches!(outcome.kind, Kind::BlockPresent(_)) {
                 return Ok(outcome);

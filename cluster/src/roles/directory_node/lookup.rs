@@ -1,4 +1,4 @@
-//! Lookups in this node's copy of the directory.
+//! Lookups in the local directory copy.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -23,8 +23,8 @@ use crate::state::{Control, Directory, Replica, State};
 const INCARNATION_CACHE_SIZE: usize = 8;
 
 impl DirectoryNode {
-    /// Waits until this node's copies of the directory and of the control state are as new as the query requires, and
-    /// then finds the valid replicas of the blocks.
+    /// Waits until the local directory and control state are fresh enough for the query, and then finds the blocks' valid
+    /// replicas.
     pub(crate) async fn find_replicas(
         &self,
         query: ReplicaQuery<'_>,
@@ -41,7 +41,7 @@ impl DirectoryNode {
         Ok(self.lookup(query.fingerprints, query.announced_except))
     }
 
-    /// Finds the valid replicas of blocks in this node's copy of the directory, without waiting for a newer state.
+    /// Finds the blocks' valid replicas in the local directory copy, without waiting for a newer state.
     ///
     /// If `announced_except` is `None`, announcements are ignored. Otherwise it names the calling node, and the result
     /// also has the blocks that other nodes have announced and the directory does not list yet.
@@ -81,8 +81,8 @@ impl DirectoryNode {
         !find_offline_replicas(control, directory, fingerprint).is_empty()
     }
 
-    /// Whether another node has a replica of the block that is at least as durable as this node's, according to this
-    /// node's copy of the directory. The result is never `Pending`.
+    /// Whether another node has a replica of the block that is at least as durable as this node's, according to the local
+    /// directory copy. The result is never `Pending`.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let result = self.lookup(&[Fingerprint::of(id)], None);
         let copies = copies_by_node(&result.replicas[0]);
@@ -111,9 +111,8 @@ impl DirectoryNode {
         details
     }
 
-    /// Extends the lookup result `chain` with replicas that nodes have announced, for the blocks that the directory lists
-    /// on no node other than `caller`. Announcements of `caller` itself, and of incarnations that are not up, are
-    /// ignored.
+    /// Extends the lookup result `chain` with replicas that nodes have announced, for the blocks that the directory lists on
+    /// no node other than `caller`. Announcements from `caller` itself, and from incarnations that are not up, are ignored.
     fn add_announced(
         &self,
         chain: &mut ChainReplicas,
@@ -162,7 +161,7 @@ impl DirectoryNode {
 }
 
 /// Returns the valid replicas of blocks that are spread over several groups, in the order of `fingerprints`. Records in
-/// `result` how new the state of each searched group is. Each group is locked and searched once.
+/// `result` how fresh each searched group's state is. Each group is locked and searched once.
 fn lookup_in_groups(
     result: &mut LookupResult,
     control: &Control,
@@ -186,7 +185,7 @@ fn lookup_in_groups(
         }
     }
 
-    // Each group has kept the order of its blocks, so a block's replicas are the next ones of its group.
+    // Each group has kept the order of its blocks, so a block's replicas are the next ones from its group.
     let mut unread_by_group: Vec<_> = replicas_by_group.iter().map(ChainReplicas::iter).collect();
     let mut chain = ChainReplicas::with_capacity(fingerprints.len());
     for fingerprint in fingerprints {
@@ -197,7 +196,7 @@ fn lookup_in_groups(
     chain
 }
 
-/// Returns the valid replicas of blocks of one group, in the order of `fingerprints`. Records in `result` the group's
+/// Returns the valid replicas for blocks in one group, in the order of `fingerprints`. Records in `result` the group's
 /// applied index and the age of its state.
 fn lookup_in_group(
     result: &mut LookupResult,
@@ -220,8 +219,8 @@ fn lookup_in_group(
     }
 }
 
-/// Returns the valid replicas of each block, one for each node and tier, in the order of `fingerprints`. A replica is
-/// valid if its node is up with the incarnation that has reported it (INV-FENCE).
+/// Returns each block's valid replicas, one per node and tier, in the order of `fingerprints`. A replica is valid if its node
+/// is up with the incarnation that has reported it (INV-FENCE).
 fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Fingerprint]) -> ChainReplicas {
     let mut chain = ChainReplicas::with_capacity(fingerprints.len());
     let mut incarnations = IncarnationCache::default();
@@ -245,7 +244,7 @@ fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Finge
     chain
 }
 
-/// The serving incarnations of the first nodes that a lookup meets. The blocks of a chain are usually on few nodes.
+/// The serving incarnations of the first nodes that a lookup meets. A chain's blocks are usually on few nodes.
 #[derive(Default)]
 struct IncarnationCache(SmallVec<[(NodeId, Option<Incarnation>); INCARNATION_CACHE_SIZE]>);
 
@@ -272,8 +271,8 @@ fn fastest_tier(tiers: u8) -> Tier {
     Tier::ALL[tiers.trailing_zeros() as usize]
 }
 
-/// Returns the replicas of a block on nodes that are down, one for each node, on its fastest tier. Replicas that an
-/// earlier incarnation of the node has reported are left out.
+/// Returns a block's replicas on nodes that are down, one for each node, on its fastest tier. Replicas that the node's
+/// earlier incarnations reported are left out.
 fn find_offline_replicas(
     control: &Control,
     directory: &Directory,

@@ -1,4 +1,4 @@
-//! The role of a directory node: it answers from its own copy of the directory, for itself and for storage nodes.
+//! The directory node role: serves local and storage node queries from the local directory copy.
 
 mod announce_cache;
 mod claims;
@@ -56,7 +56,7 @@ impl DirectoryNode {
         &self.relay
     }
 
-    /// Whether this node is a member of all groups. While it joins or leaves them, it has only a part of the directory.
+    /// Whether this node is a member of all groups. While it joins or leaves them, it has only part of the directory.
     pub(crate) fn is_whole(&self) -> bool {
         self.set.is_whole(&self.control)
     }

@@ -1,4 +1,4 @@
-//! The directory node's end of the call `QueryDirectory`, through which storage nodes use its copy.
+//! Server side of `QueryDirectory`, through which storage nodes use a directory node's copy.
 
 use std::time::{Duration, Instant};
 
@@ -19,8 +19,8 @@ use crate::state::command::unpack_keys;
 const QUERY_TIMEOUT_MAX: Duration = Duration::from_millis(CALL_DEADLINE_MS_MAX);
 
 impl DirectoryNode {
-    /// Answers a storage node's query from this node's copy of the directory. The answer includes the applied index of
-    /// the control state, so that the storage node can wait until it knows the nodes in the answer.
+    /// Serves a storage node's query from the local directory copy. The response includes the control state's applied index,
+    /// so that the storage node can wait until it knows the nodes in the response.
     pub(crate) async fn answer_query(
         &self,
         request: v1::QueryDirectoryRequest,
@@ -125,8 +125,8 @@ fn group_index(group: GroupId, index: LogIndex) -> v1::GroupIndex {
     v1::GroupIndex { group_id: group.0, index: index.0 }
 }
 
-/// Encodes the replicas of a chain for the answer to a storage node. Consecutive blocks with equal replicas become one
-/// run, which keeps the answer small, because the blocks of a chain are mostly on the same nodes.
+/// Encodes a chain's replicas for the response to a storage node. Consecutive blocks with equal replicas become one run,
+/// which keeps the response small, because a chain's blocks are mostly on the same nodes.
 fn runs_of(replicas: &ChainReplicas) -> Vec<v1::ReplicaRun> {
     let blocks: Vec<&[ReplicaLocation]> = replicas.iter().collect();
     let mut runs = Vec::new();

@@ -1,4 +1,4 @@
-//! The directory node's end of the relay: one stream of updates to each storage node that follows it.
+//! Sending side of the relay: a directory node streams updates to each storage node that follows it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::roles::staleness_to_wire;
 
 /// Bytes of the control state in one message.
 const STATE_PART_BYTES: usize = 1 << 20;
-/// Shortest pause after a message with entries. When many nodes register at once, a message then has several entries.
+/// Shortest pause after a message with entries. When many nodes register concurrently, a message then has several entries.
 const ENTRY_LINGER: Duration = Duration::from_millis(5);
 /// Messages with entries that all storage nodes together receive per second.
 const ENTRY_MESSAGES_PER_SECOND: u32 = 20_000;
@@ -93,7 +93,7 @@ impl RelaySender {
             has_sent_entries: false,
         };
         self.check_roles(follower)?;
-        // The first message is due at once, because the follower does not know the leaders yet.
+        // The first message is due immediately, because the follower does not know the leaders yet.
         stream.leaders_changed.mark_changed();
 
         let updates = futures::stream::try_unfold(stream, async |mut stream| {
@@ -178,8 +178,8 @@ impl UpdateStream {
         self.sent_index < self.sender.control.read().applied_index()
     }
 
-    /// Adds to `update` the control log entries that the follower lacks, and records them as sent. If the follower has no
-    /// state, or those entries are no longer kept, it receives the whole control state instead, one part in each message.
+    /// Adds to `update` the control log entries that the follower is missing, and records them as sent. If the follower has
+    /// no state, or those entries are no longer kept, it receives the whole control state instead, one part in each message.
     fn add_control_state(&mut self, update: &mut v1::ControlUpdate) -> Result<(), Status> {
         if self.unsent_state.is_empty() {
             if !self.is_behind() {

@@ -1,4 +1,4 @@
-//! Sums over this node's copy of the directory, for replication, repair and eviction.
+//! Totals over the local directory copy, for replication, repair and eviction.
 //!
 //! Like a lookup, a scan counts only valid replicas (INV-FENCE).
 
@@ -110,8 +110,8 @@ impl DirectoryScan {
         Ok(totals)
     }
 
-    /// Adds to `missing` the number of a group's blocks that have too few replicas, and the bytes of the replicas that
-    /// they lack. In a large group only a sample of the pages is counted, and the result is extrapolated.
+    /// Adds to `missing` the number of a group's blocks that have too few replicas, and the size of their missing replicas in
+    /// bytes. In a large group only a sample of the pages is counted, and the result is extrapolated.
     fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Result<(), CopyReplaced> {
         let sample = PageSelection::sample(group)?;
         let mut sampled_blocks = 0;
@@ -143,8 +143,8 @@ impl DirectoryScan {
         })
     }
 
-    /// Calls `visit` with each run of blocks in the selected pages of a group, and with the valid replicas that the run's
-    /// blocks share. Fails if a snapshot has replaced the group's state since the pages were selected.
+    /// Calls `visit` with each run of blocks in a group's selected pages, and with the valid replicas that the run's blocks
+    /// share. Fails if a snapshot has replaced the group's state since the pages were selected.
     fn visit_runs(
         &self,
         group: &Group,
@@ -179,7 +179,7 @@ struct PageSelection {
     pages: Vec<usize>,
     /// Number of pages that each selected page stands for.
     stride: usize,
-    /// Identifies the copy of the group in which the numbers of the pages are valid.
+    /// Identifies the group copy in which the page numbers are valid.
     restored_index: u64,
 }
 

@@ -1,4 +1,4 @@
-//! The nodes whose replicas a leader purges from the directory.
+//! Selection of the dead nodes whose replicas a leader purges from the directory.
 
 use hearth_proto::{Incarnation, NodeId, v1};
 use v1::NodeState;
@@ -20,8 +20,8 @@ pub(crate) struct DeadNode {
 
 /// Returns the nodes whose replicas in the directory will never be valid again.
 ///
-/// The replicas of a node that is down are kept for a long time, because most of them are valid when it returns. If the
-/// node is up again with a later incarnation, that incarnation compares them with its inventory.
+/// Replicas on a node that is down are kept for a long time, because most of them are valid when it returns. If the node is
+/// up again with a later incarnation, that incarnation compares them with its inventory.
 pub(crate) fn dead_nodes(control: &Control, directory: &Directory, now_ms: u64) -> Vec<DeadNode> {
     let mut dead = Vec::new();
     for (node, listed_incarnation, replica_count) in directory.replica_nodes() {

@@ -11,7 +11,7 @@ use hearth_proto::v1::command::Body;
 use crate::raft::{Group, ProposalResult};
 use crate::state::command;
 
-/// The longest pause between two checks for expired entries. A new entry or a new leadership does not end the pause, so
+/// The longest pause between two checks for expired entries. A new entry or a new leadership does not interrupt the pause, so
 /// this is how late the leader may notice either.
 pub(crate) const EXPIRY_INTERVAL_MS_MAX: u64 = 500;
 /// The shortest pause between two checks for expired entries, so that a group that accepts no proposals is not asked in
@@ -23,7 +23,7 @@ const _: () = {
     assert!(EXPIRY_INTERVAL_MS_MIN < EXPIRY_INTERVAL_MS_MAX, "each pause lies between these limits");
 };
 
-/// Ends the expired claims and pins of each of these groups while this node leads the group.
+/// Removes the expired claims and pins in each of these groups while this node leads the group.
 pub(super) async fn expire_entries(groups: Vec<Arc<Group>>) {
     futures::future::join_all(groups.iter().map(|group| expire_group_entries(group))).await;
 }

@@ -1,4 +1,4 @@
-//! Changes the members of each group that this node leads to the intended ones, one step at a time.
+//! Membership reconciliation: moves each group that this node leads towards its intended members, one step at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -153,7 +153,7 @@ impl MemberChanges {
         false
     }
 
-    /// Whether a directory node has announced its end and is still listed as up.
+    /// Whether a directory node has announced its shutdown and is still listed as up.
     pub(super) fn has_stopping_member(&self) -> bool {
         let control = self.control.read();
         let members = control.members();
@@ -163,8 +163,8 @@ impl MemberChanges {
             .any(|node| node.is_stopping && is_serving(node))
     }
 
-    /// Returns all nodes of the cluster with the properties that decide whether they should be members and voters of
-    /// `group`, and the number of members that the group should have.
+    /// Returns all cluster nodes with the properties that decide whether they should be members and voters of `group`, and
+    /// the number of members that the group should have.
     fn candidates(&self, group: GroupId, diagnosis: &LinkDiagnosis) -> GroupCandidates {
         let now = Instant::now();
         // A node that was declared down by mistake registers again well within this time, and keeps its vote.
@@ -217,7 +217,7 @@ struct GroupCandidates {
     wanted_members: usize,
 }
 
-/// Carries out one change of a group's members or of its leader.
+/// Applies one membership or leader change to a group.
 async fn take_step(group: &Group, step: &MembershipStep) -> Result<(), GroupError> {
     match step {
         MembershipStep::FinishChange => group.finish_change().await,

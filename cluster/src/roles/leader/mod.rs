@@ -1,9 +1,9 @@
-//! The work of a directory node while it leads a group.
+//! A directory node's duties while it leads a group.
 //!
 //! - [`LeaderDuties`]: runs the periodic work, purges the replicas of dead nodes, and expires entries
 //! - `silent_nodes`: declares nodes down
-//! - `members`: chooses the members and voters of each group
-//! - [`PeerProposals`]: checks and commits the commands of other nodes
+//! - `members`: chooses each group's members and voters
+//! - [`PeerProposals`]: checks and commits commands from other nodes
 
 mod dead_nodes;
 pub(crate) mod expiry;
@@ -34,7 +34,8 @@ use crate::node::{ControlState, LocalGroups, NodeParts, restart_on_change};
 use crate::raft::{Group, ProposalResult};
 use crate::state::{State, command};
 
-/// Interval of the changes of members while a member is stopping. It waits for up to a dozen changes, within five seconds.
+/// Interval between membership changes while a member is stopping. That member waits for up to a dozen changes, within five
+/// seconds.
 const HANDOVER_TICK: Duration = Duration::from_millis(50);
 
 /// The periodic work for the groups of this node. It rests while no group runs.
@@ -58,10 +59,10 @@ impl LeaderDuties {
         }
     }
 
-    /// Does the duties of every group that this node leads. Returns only when a group has stopped on this node.
+    /// Performs the leader duties for every group that this node leads. Returns only when a group has stopped on this node.
     ///
-    /// The failure detector has a loop of its own, so that it does not mistake a slow change of members for a pause of
-    /// this process.
+    /// The failure detector has its own loop, so that it does not mistake a slow membership change for a pause of this
+    /// process.
     pub(crate) async fn run(&self) -> MemberError {
         tokio::select! {
             error = self.watch_nodes() => error,
@@ -136,8 +137,8 @@ impl LeaderDuties {
         ticks
     }
 
-    /// Proposes to remove from a directory group the replicas of nodes that were removed or have been down for too long.
-    /// One command may remove only a part of a node's replicas, and the next tick then continues.
+    /// Proposes to remove from a directory group the replicas of nodes that were removed or have been down for too long. One
+    /// command may remove only some of a node's replicas, and the next tick then continues.
     async fn purge_dead_replicas(&self, group: &Group) {
         let now_ms = self.control.time_ms();
         let dead = {

@@ -1,4 +1,4 @@
-//! The leader's end of the proposals of other nodes. A peer may be faulty or hostile, so each command is checked first.
+//! Leader-side handling for proposals from other nodes. A peer may be faulty or hostile, so each command is checked first.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,19 +23,19 @@ use crate::raft::{Group, PendingProposal, ProposalResult, ReadIndexResult, check
 use crate::state::command::COMMAND_BYTES_MAX;
 use crate::state::{PeerCommand, ProcessAddress, State};
 
-/// How far the sequence number of a report may be ahead of the directory. Reports of other incarnations advance the
-/// number too, so the limit allows for decades of them.
+/// How far a report's sequence number may be ahead of the directory. Reports from other incarnations advance the number too,
+/// so the limit allows for decades of them.
 const SEQUENCE_LEAD_MAX: u64 = 1 << 40;
 /// How long the leader works on one call: as long as its caller waits for one attempt.
 const CALL_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
-/// How long the leader waits for the answer of a process. One registration may need two probes: of the new process, and
-/// of the one that it replaces.
+/// How long the leader waits for a process to respond. One registration may need two probes: one for the new process, and one
+/// for the process that it replaces.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS / 2);
 /// How long a node's heartbeats must be missing before the leader accepts from a peer that the node is down. One late
 /// heartbeat must not suffice, because the peer may be faulty.
 const DOWN_SILENCE_MIN: Duration = Duration::from_millis(HEARTBEAT_MS).saturating_mul(3);
 
-/// Answers the calls that other nodes send to the leader of a group.
+/// Serves the calls that other nodes send to a group's leader.
 #[derive(Debug)]
 pub(crate) struct PeerProposals {
     config: Arc<ClusterConfig>,
@@ -46,7 +46,7 @@ pub(crate) struct PeerProposals {
     gate: Arc<ProposalGate>,
     introductions: Arc<Introductions>,
     failure_detector: Arc<FailureDetector>,
-    /// Peers hold their streams open as long as they run, so this node ends the streams when it stops.
+    /// Peers hold their streams open as long as they run, so this node closes the streams when it stops.
     stopping: CancellationToken,
 }
 
@@ -126,9 +126,9 @@ impl PeerProposals {
         }
     }
 
-    /// Limits how many nodes report their inventories to a group at a time. The returned stream sends its only message
-    /// when the calling node may begin. Nodes are admitted in the order of their calls. A node has its permit until it
-    /// closes the stream, but at most for [`RESYNC_LEASE`].
+    /// Limits how many nodes report their inventories to a group at a time. The returned stream sends its only message when
+    /// the calling node may start. Nodes are admitted in call order. A node has its permit until it closes the stream, but at
+    /// most for [`RESYNC_LEASE`].
     pub(crate) fn admit_resync(
         &self,
         request: &v1::AdmitResyncRequest,
@@ -183,15 +183,15 @@ impl PeerProposals {
         Ok(group.begin_propose(proposal.command).await)
     }
 
-    /// Refuses a command of another node that a correct node would not propose. The command must fit the control state.
-    /// If it declares a node down, this leader must miss that node's heartbeats too. If it registers a process, that
-    /// process must answer at its address.
+    /// Refuses a command from another node that a correct node would not propose. The command must fit the control state. If
+    /// it declares a node down, this leader must miss that node's heartbeats too. If it registers a process, that process
+    /// must respond at its address.
     async fn check_command(&self, group: &Group, command: &v1::Command) -> Result<(), Status> {
         check_sequence(group, command)?;
 
         let mut checked = self.control.read().check_peer_command(command);
         if let PeerCommand::Implausible(_) = checked {
-            // The check is repeated on the newest control state, because this node's copy may lack the latest
+            // The check is repeated on the newest control state, because this node's copy may be missing the latest
             // registrations.
             let refreshed = self.reads.refresh_control(Instant::now() + CALL_TIMEOUT).await;
             refreshed.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -217,8 +217,8 @@ impl PeerProposals {
         }
     }
 
-    /// Checks the registration of the process `new`: it must answer at its address, and the process that it would replace
-    /// under the same node id must no longer answer. The errors are `Unavailable`, so the registering node tries again.
+    /// Checks the registration of the process `new`: it must respond at its address, and the process that it would replace
+    /// under the same node id must no longer respond. The errors are `Unavailable`, so the registering node tries again.
     async fn check_registration(
         &self,
         new: &ProcessAddress,
@@ -238,8 +238,7 @@ impl PeerProposals {
         if self.is_running(new).await {
             return Ok(());
         }
-        // The refusal waits for the deadline, because an earlier answer would show the caller whether a port is
-        // open.
+        // The refusal waits for the deadline, because an earlier response would show the caller whether a port is open.
         tokio::time::sleep_until(deadline).await;
         Err(Status::unavailable(format!(
             "the node does not respond at its address {:?}; check --advertise-host",
@@ -247,7 +246,7 @@ impl PeerProposals {
         )))
     }
 
-    /// Whether a process answers at its address with the expected boot id and start count.
+    /// Whether a process responds at its address with the expected boot id and start count.
     async fn is_running(&self, process: &ProcessAddress) -> bool {
         let request = v1::IntroduceNodeRequest {
             caller: Some(self.introductions.introduction()),
@@ -259,7 +258,7 @@ impl PeerProposals {
         answers.iter().any(|(_, answer)| self.is_answer_of(answer, process))
     }
 
-    /// Whether an answer to an introduction comes from the given process of this cluster.
+    /// Whether an introduction response comes from the given process in this cluster.
     fn is_answer_of(&self, answer: &SeedReply, process: &ProcessAddress) -> bool {
         let SeedReply::Node(response) = answer else { return false };
         let Some(node) = &response.node else { return false };
@@ -307,7 +306,7 @@ fn check_size(size_bytes: usize) -> Result<(), Status> {
 /// Decodes a command, and refuses one that must not enter a log.
 fn read_command(bytes: &Bytes) -> Result<v1::Command, Status> {
     check_size(bytes.len())?;
-    // The parts of the command share the memory of `bytes`.
+    // The command's fields share memory with `bytes`.
     v1::Command::decode(bytes.clone()).map_err(|_| Status::invalid_argument("an unreadable command"))
 }
 

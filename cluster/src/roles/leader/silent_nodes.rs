@@ -1,7 +1,7 @@
 //! The control leader's decision to declare nodes down.
 //!
-//! Heartbeats need incoming connections, whereas Raft runs on the leader's outgoing ones. A leader can therefore miss the
-//! heartbeats of healthy nodes and still lead. It suspects itself first if silent nodes respond to probes (INV-GRAY).
+//! Heartbeats need incoming connections, whereas Raft runs on the leader's outgoing ones. A leader can therefore miss
+//! heartbeats from healthy nodes and still lead. It suspects itself first if silent nodes respond to probes (INV-GRAY).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,11 +18,11 @@ use crate::raft::Group;
 
 /// Silence after which a heartbeat is missing, and the node is probed before others.
 const LATE_AFTER: Duration = Duration::from_millis(2 * HEARTBEAT_MS);
-/// Multiple of the timeout after which a silent node is declared down although it responds to probes. A change of the
-/// leader takes less time.
+/// Multiple of the timeout after which a silent node is declared down although it responds to probes. A leader change takes
+/// less time.
 const SPARED_TIMEOUTS: u32 = 3;
-/// Number of silent nodes that respond to probes, from which on the leader doubts the silence of all nodes. In a large
-/// cluster it cannot probe all of them.
+/// If at least this many silent nodes respond to probes, the leader distrusts all missed heartbeats. In a large cluster it
+/// cannot probe every silent node.
 const RESPONDING_NODES_MIN: usize = 2;
 
 /// Declares nodes down while this node leads the control group.
@@ -39,7 +39,7 @@ struct LateNode {
     node: NodeId,
     incarnation: Incarnation,
     silence: Duration,
-    /// Whether the node has announced its end, which explains the silence.
+    /// Whether the node has announced its shutdown, which explains the silence.
     is_stopping: bool,
 }
 

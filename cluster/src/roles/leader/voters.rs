@@ -1,7 +1,7 @@
-//! Choice of members and voters: a pure function that returns the next step towards those that a group should have.
+//! Member and voter selection: a pure function that returns the next step towards a group's intended membership.
 //!
-//! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is
-//! stopping, down or unusable passes its vote to a learner that is ready, and stays a learner in case it returns. A node that is
+//! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is stopping,
+//! down or unusable is replaced as a voter by a learner that is ready, and stays a learner in case it returns. A node that is
 //! draining, or down for long, remains a member only until another node can replace it. No step is taken after which a
 //! majority of the voters would not be up. Equal inputs give equal steps.
 
@@ -99,7 +99,7 @@ impl Disqualification {
 /// The next step towards the members that a group should have.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MembershipStep {
-    /// Finishes a change of voters that an earlier leader began.
+    /// Finishes a voter change that an earlier leader started.
     FinishChange,
     /// Transfers leadership to another voter.
     TransferLeadership(NodeId),

@@ -1,4 +1,4 @@
-//! The storage node's end of the relay: it follows one directory node, and changes to another one if that fails.
+//! Receiving side of the relay: a storage node follows one directory node, and switches to another if that one fails.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,8 +16,8 @@ use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, RelayedL
 use crate::raft::{MemberContact, Peers};
 use crate::roles::staleness_from_wire;
 
-/// Shortest interval at which the control state is saved. A restarted node begins with the saved state, so that it knows
-/// the directory nodes, the namespaces and the pins even if it reaches no other node.
+/// Shortest interval at which the control state is saved. A restarted node starts with the saved state, so that it knows the
+/// directory nodes, the namespaces and the pins even if it reaches no other node.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which a storage node returns to its preferred directory node. Otherwise a rolling restart would leave all
 /// lookups with a few directory nodes, and new ones would receive none.
@@ -38,7 +38,7 @@ pub(crate) struct Follower {
     links: Arc<Links>,
     peers: Peers,
     introductions: Arc<Introductions>,
-    /// The directory node to which queries go. `None` after none of them has answered.
+    /// The directory node to which queries go. `None` after none of them has responded.
     followed: watch::Sender<Option<NodeId>>,
     saves: ControlSaves,
     /// Number of streams that this node has tried to open since the last message.
@@ -54,7 +54,7 @@ pub(crate) struct Follower {
 struct ControlSaves {
     /// The last log entry that the saved state reflects; zero before the first successful write.
     saved_index: u64,
-    /// The end of the last write, which may have failed.
+    /// When the last write finished, successfully or not.
     attempted_at: Option<Instant>,
 }
 
@@ -81,9 +81,9 @@ impl Follower {
         }
     }
 
-    /// Receives the control state from one directory node after the other, as long as this node lacks the directory. A
-    /// directory node does so too while it has no contact with a leader, because it may have been removed from the
-    /// groups. Never returns.
+    /// Receives the control state from one directory node after another, as long as this node does not have the directory. A
+    /// directory node does so too while it has no contact with a leader, because it may have been removed from the groups.
+    /// Never returns.
     pub(crate) async fn run(mut self) {
         loop {
             if self.groups.has_whole_directory() {
@@ -122,7 +122,7 @@ impl Follower {
     /// Chooses a directory node that was not tried yet, and applies its updates until its stream ends. Also decides where
     /// this node's queries go meanwhile. `directory_node_count` is the number of directory nodes other than this node.
     async fn follow_next(&mut self, directory_node_count: usize) {
-        // Once all directory nodes were tried, each of them gets another turn.
+        // Once all directory nodes have been tried, each one is tried again.
         if self.preferred_directory_node(&self.tried).is_none() {
             self.tried.clear();
         }
@@ -133,10 +133,10 @@ impl Follower {
         // Decide where lookups go until the first message of the chosen node arrives.
         let has_tried_all = self.attempts_without_message >= directory_node_count;
         if self.is_rebalancing {
-            // After a voluntary change, lookups use the previous directory node until the new one answers.
+            // After a voluntary change, lookups use the previous directory node until the new one responds.
             self.is_rebalancing = false;
         } else if has_tried_all {
-            // No directory node has answered. Lookups miss at once until one of them sends a message (INV-HARMLESS).
+            // No directory node has responded. Lookups miss immediately until one of them sends a message (INV-HARMLESS).
             self.direct_queries_to(None);
         } else {
             self.direct_queries_to(Some(node));
@@ -200,7 +200,7 @@ impl Follower {
                 return Ok(());
             }
 
-            // A directory node without a leader still answers lookups, so it is followed for a while before the next one.
+            // A directory node without a leader still serves lookups, so it is followed for a while before the next one.
             if staleness > self.stale_after() && opened_at.elapsed() > self.stale_after() {
                 return Err(io::Error::other("it has no contact with a leader"));
             }
@@ -250,8 +250,8 @@ impl Follower {
         Ok(response.into_inner())
     }
 
-    /// Applies one message of the followed directory node to this node's control state, replicated time and leaders.
-    /// `state_parts` collects the parts of a control state that spans several messages.
+    /// Applies one message from the followed directory node to this node's control state, replicated time and leaders.
+    /// `state_parts` collects the control state parts when the state spans several messages.
     fn apply_update(&self, update: v1::ControlUpdate, state_parts: &mut Vec<u8>) -> io::Result<()> {
         if state_parts.len() + update.state_part.len() > STATE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());

@@ -1,5 +1,5 @@
-//! Recent answers of the directory on a storage node, for callers that must not wait. A missing answer is requested, and
-//! is known at a later call.
+//! A storage node's cache of recent directory responses, for callers that must not wait. A cache miss queues a request, and a
+//! later call sees the result.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use crate::state::BlockMap;
 const HINT_LIFETIME: Duration = Duration::from_secs(5);
 /// Largest number of blocks in the cache, and also in the queue of unsent requests (INV-BOUND).
 const HINTS_MAX: usize = 65_536;
-/// Age at which the usage of the nodes is requested again. The answer lists all nodes, so it grows with their number.
+/// Age at which node usage is requested again. The response lists all nodes, so it grows with the node count.
 const USAGE_LIFETIME_PER_NODE: Duration = Duration::from_millis(100);
 
 const _: () = assert!(
@@ -23,7 +23,7 @@ const _: () = assert!(
     "the lifetime begins with the request, and must not end before the answer arrives"
 );
 
-/// A cache of the directory's answers, with a queue of requests for the missing ones.
+/// A cache of directory responses, with a request queue for misses.
 #[derive(Debug, Default)]
 pub(crate) struct DirectoryHints {
     table: Mutex<HintTable>,
@@ -41,12 +41,12 @@ struct HintTable {
 
 #[derive(Debug)]
 struct BlockHint {
-    /// `Pending` until the directory has answered.
+    /// `Pending` until the directory has responded.
     durability: RemoteDurability,
     requested_at: Instant,
 }
 
-/// The questions to the directory for which the cache had no recent answer.
+/// The directory queries for which the cache had no recent response.
 #[derive(Debug, Default)]
 pub(crate) struct HintRequests {
     /// The blocks whose durability on other nodes is requested.
@@ -57,7 +57,7 @@ pub(crate) struct HintRequests {
 
 impl DirectoryHints {
     /// Returns whether another node has a durable replica of a block, according to the cache. If the cache has no recent
-    /// answer, this queues a request to the directory and returns `Pending`.
+    /// response, this queues a request to the directory and returns `Pending`.
     pub(crate) fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let mut table = self.table.lock();
         if let Some(hint) = table.blocks.get(id)
@@ -84,7 +84,7 @@ impl DirectoryHints {
     }
 
     /// Returns the payload bytes on each node's most durable tier, as the directory has last reported them; an empty map
-    /// before its first answer. If the values are old, this also queues a request for new ones, without waiting for it.
+    /// before its first response. If the values are old, this also queues a request for new ones, without waiting for it.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
         let mut table = self.table.lock();
         let lifetime = USAGE_LIFETIME_PER_NODE * table.used_bytes.len() as u32;
@@ -113,7 +113,7 @@ impl DirectoryHints {
         }
     }
 
-    /// Caches the directory's answer for [`Self::used_bytes`].
+    /// Caches the directory's response for [`Self::used_bytes`].
     pub(crate) fn set_used_bytes(&self, used_bytes: FxHashMap<NodeId, u64>) {
         self.table.lock().used_bytes = used_bytes;
     }

@@ -1,7 +1,7 @@
-//! Congestion control for the lookups of a storage node. It has no clock: callers pass the time.
+//! Congestion control for a storage node's lookups. It has no clock: callers pass the time.
 //!
-//! A limit of lookups in flight is not enough in a large cluster. The lookups of hundreds of nodes together can keep a
-//! directory node busy beyond their deadlines, and it would then work only on answers that are too late.
+//! A limit on in-flight lookups is not enough in a large cluster. Lookups from hundreds of nodes together can keep a
+//! directory node busy beyond their deadlines, and it would then work only on responses that are too late.
 //!
 //! *Source*: the delay target, and pacing below one request in flight, of Kumar et al., "Swift", SIGCOMM 2020.
 
@@ -25,7 +25,7 @@ const _: () = assert!(
     "lookups must be paced long before they time out"
 );
 
-/// The interval between two lookups, which is zero while answers are prompt.
+/// The interval between two lookups, which is zero while responses arrive promptly.
 #[derive(Debug, Default)]
 pub(crate) struct LookupPacer {
     interval: Duration,
@@ -56,20 +56,20 @@ impl LookupPacer {
         let latency_ratio = latency.div_duration_f64(TARGET_LATENCY);
         let factor = latency_ratio.sqrt().clamp(0.5, 2.0);
 
-        // An interval of zero could not grow by a factor, so pacing begins at the shortest interval.
+        // A zero interval could not grow by a factor, so pacing starts at the shortest interval.
         let previous_interval = self.interval.max(interval_min);
         let interval = previous_interval.mul_f64(factor).min(interval_max);
         self.interval = if interval < interval_min { Duration::ZERO } else { interval };
     }
 
     /// Records the latency of a call that has returned a response. The wait for a silent directory node must not count,
-    /// because it would end the repetitions during a pause.
+    /// because it would disable hedged lookups during a pause.
     pub(crate) fn record_response(&mut self, latency: Duration) {
         self.mean_latency = (self.mean_latency * (LATENCY_SAMPLES - 1) + latency) / LATENCY_SAMPLES;
     }
 
-    /// Returns after which time an unanswered lookup is repeated at a second directory node. If most responses are late, the
-    /// delay exceeds the timeout of a lookup, so that overloaded directory nodes receive no repetitions.
+    /// Returns the delay after which a pending lookup is also sent to a second directory node. If most responses are late,
+    /// the delay exceeds the lookup timeout, so that overloaded directory nodes receive no hedged lookups.
     ///
     /// *Source*: the hedged requests of Dean and Barroso, "The Tail at Scale", CACM 2013.
     pub(crate) fn hedge_delay(&self) -> Duration {

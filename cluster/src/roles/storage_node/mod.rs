@@ -1,7 +1,7 @@
-//! The role of a storage node: it has no directory and runs no Raft group.
+//! The storage node role: the node has no directory and runs no Raft group.
 //!
-//! It follows one directory node, which relays the control state and the leaders, and answers its queries.
-//! What a storage node sends and receives while idle therefore does not depend on the number of nodes.
+//! A storage node follows one directory node, which relays the control state and the leaders, and serves its queries. An idle
+//! storage node's traffic therefore does not depend on the cluster size.
 
 mod follower;
 mod hints;
@@ -24,10 +24,11 @@ use crate::membership::Introductions;
 use crate::node::{ControlState, Leaders, Links, LocalGroups, NodeParts, Reads};
 use crate::raft::{MemberContact, Peers};
 
-/// A storage node may have one lookup in flight for each processor, and at least this many. Further lookups wait on their
-/// own node, and not on the directory node.
+/// A storage node may have one lookup in flight for each processor, and at least this many. Further lookups wait on the local
+/// node, not on the directory node.
 const LOOKUPS_IN_FLIGHT_MIN: usize = 4;
-/// Calls of a storage node that wait for claims. They leave half of the streams of a connection to other calls.
+/// Maximum number of calls on a storage node that wait for claims. The limit leaves half of a connection's streams for other
+/// calls.
 const CLAIM_WATCHES_MAX: usize = 512;
 
 /// A node that asks a directory node for everything about blocks.
@@ -39,7 +40,7 @@ pub(crate) struct StorageNode {
     links: Arc<Links>,
     reads: Arc<Reads>,
     peers: Peers,
-    /// The directory node that this node follows, or tries next. `None` after none of them has answered.
+    /// The directory node that this node follows, or tries next. `None` after none of them has responded.
     followed: watch::Receiver<Option<NodeId>>,
     relay_timeout: Duration,
     lookups: Semaphore,
@@ -69,7 +70,7 @@ impl StorageNode {
         (node, Follower::new(parts, introductions, followed_sender))
     }
 
-    /// Whether this node follows no directory node: it knows none yet, or has tried all of them without an answer.
+    /// Whether this node follows no directory node: it knows none yet, or has tried all of them without a response.
     pub(crate) fn is_cut_off(&self) -> bool {
         self.followed.borrow().is_none()
     }
@@ -80,7 +81,7 @@ impl StorageNode {
         *self.followed.borrow()
     }
 
-    /// Recent answers of the directory, for callers that must not wait.
+    /// Recent directory responses, for callers that must not wait.
     pub(crate) fn hints(&self) -> &DirectoryHints {
         &self.hints
     }

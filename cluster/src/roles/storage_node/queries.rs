@@ -1,4 +1,4 @@
-//! Queries of a storage node to the directory node that it follows.
+//! Queries from a storage node to the directory node that it follows.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +18,10 @@ use crate::node::replicas::{ChainReplicas, LookupResult, ReplicaLocation, Replic
 use crate::roles::{ClaimOutcome, staleness_from_wire};
 use crate::state::command::pack_keys;
 
-/// Longest time before the caller's deadline at which a directory node ends a query that waits, so that its answer still
+/// Longest time before the caller's deadline at which a directory node ends a query that waits, so that its response still
 /// arrives in time.
 const ANSWER_RESERVE_MAX: Duration = Duration::from_millis(50);
-/// Lookups that all storage nodes together may send per second, however late the answers are.
+/// Lookups that all storage nodes together may send per second, however late the responses are.
 const LOOKUPS_PER_SECOND_MIN: u32 = 2_000;
 
 impl StorageNode {
@@ -58,8 +58,8 @@ impl StorageNode {
             };
             append_answer(&mut result, &answer, part.len())?;
             if !accepts_any_age {
-                // The caller needs the addresses of the nodes in the answer, so this node's control state must be as new
-                // as that of the directory node.
+                // The caller needs addresses for the nodes in the response, so the local control state must be as fresh as
+                // the directory node's.
                 self.reads.wait_applied(GroupId::CONTROL, LogIndex(answer.control_index), deadline).await?;
             }
         }
@@ -112,9 +112,9 @@ impl StorageNode {
         Ok(ReplicaTotals { missing: answer.missing.unwrap_or_default(), only_on_draining: answer.nodes })
     }
 
-    /// Waits until the pacer and the limit of lookups in flight allow another lookup, and returns the permit that the
-    /// caller holds during the lookup. Fails if no directory node is reachable, or if the lookup could not start within
-    /// the first quarter of the time until `deadline`.
+    /// Waits until the pacer and the in-flight limit allow another lookup, and returns the permit that the caller holds
+    /// during the lookup. Fails if no directory node is reachable, or if the lookup could not start within the first quarter
+    /// of the time until `deadline`.
     async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ReadError> {
         if self.is_cut_off() {
             return Err(no_directory("none is reachable"));
@@ -135,8 +135,8 @@ impl StorageNode {
         }
     }
 
-    /// Sends a lookup of any age, and returns the first response of the followed directory node or of a second one. This node
-    /// leaves a silent directory node only after the timeout of a lookup.
+    /// Sends a lookup that accepts stale results, and returns the first response from the followed directory node or from a
+    /// second one. This node abandons a silent directory node only after the lookup timeout.
     async fn hedged_lookup(
         &self,
         namespace: NamespaceId,
@@ -182,7 +182,7 @@ impl StorageNode {
         (staleness_from_wire(answer.staleness_ms)? < self.relay_timeout).then_some(answer)
     }
 
-    /// Sends a query until a directory node answers it. If this node has become a directory node in the meantime, it asks
+    /// Sends a query until a directory node responds. If this node has become a directory node in the meantime, it asks
     /// itself.
     ///
     /// # Errors
@@ -199,9 +199,9 @@ impl StorageNode {
         answer.map_err(|_elapsed| ReadError::NoDirectory { detail: last_failure })
     }
 
-    /// Sends a query to the followed directory node until it is answered, and starts again whenever this node follows
-    /// another one. The caller enforces the deadline by dropping the future, so `last_failure` always has the cause to
-    /// report in that case.
+    /// Sends a query to the followed directory node until a response arrives, and starts again whenever this node follows
+    /// another one. The caller enforces the deadline by dropping the future, so `last_failure` always has the cause to report
+    /// in that case.
     async fn repeat_query(
         &self,
         namespace: NamespaceId,
@@ -225,7 +225,7 @@ impl StorageNode {
                         Ok(answer) => return answer.into_inner(),
                         Err(status) => *last_failure = status.message().to_owned(),
                     },
-                    // A stopped directory node does not answer, but its connection stays open.
+                    // A stopped directory node does not respond, but its connection stays open.
                     Ok(()) = followed.changed() => continue,
                 }
             }
@@ -245,7 +245,7 @@ impl StorageNode {
         deadline: Instant,
     ) -> Request<v1::QueryDirectoryRequest> {
         let timeout = deadline.saturating_duration_since(Instant::now());
-        // The directory node ends its work earlier, because the answer needs time to arrive.
+        // The directory node stops its work earlier, because the response needs time to arrive.
         let answer_reserve = (timeout / 8).min(ANSWER_RESERVE_MAX);
         let mut request = Request::new(v1::QueryDirectoryRequest {
             epoch: self.peers.epoch_bytes(),
@@ -259,8 +259,8 @@ impl StorageNode {
     }
 }
 
-/// Appends a directory node's answer about the next `block_count` blocks of a chain to `result`. Fails if the answer
-/// covers another number of blocks.
+/// Appends a directory node's response for the next `block_count` blocks in a chain to `result`. Fails if the response covers
+/// a different number of blocks.
 fn append_answer(
     result: &mut LookupResult,
     answer: &v1::QueryDirectoryResponse,
@@ -293,8 +293,8 @@ fn append_answer(
     Ok(())
 }
 
-/// Returns the outcome in a directory node's answer about a claim. A missing outcome becomes `Done`, which callers report
-/// as unexpected.
+/// Returns the outcome in a directory node's claim response. A missing outcome becomes `Done`, which callers report as
+/// unexpected.
 fn kind_of(answer: v1::QueryDirectoryResponse) -> Kind {
     match answer.outcome {
         Some(v1::Outcome { kind: Some(kind) }) => kind,

@@ -1,5 +1,4 @@
-//! Size of the directory: the wanted number of directory nodes, and the number of groups, which is fixed when the cluster
-//! forms.
+//! Directory size: the target directory node count, and the group count, which is fixed when the cluster forms.
 
 use hearth_proto::limits::{DIRECTORY_NODES, DIRECTORY_NODES_DEFAULT};
 use hearth_proto::{DirectoryGroups, v1};

@@ -1,4 +1,4 @@
-//! Engines whose KV events the router of the cluster follows.
+//! Engines whose KV events the cluster's router follows.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +25,8 @@ impl Engines {
         self.0.values()
     }
 
-    /// Registers an engine, and replaces an earlier registration of the same worker. `last_revision` counts the changes
-    /// of this table. It is incremented, and its new value becomes the number of the registration.
+    /// Registers an engine, and replaces an earlier registration of the same worker. `last_revision` counts changes to this
+    /// table. It is incremented, and its new value becomes the registration number.
     pub(super) fn put(&mut self, put: &v1::PutEngine, last_revision: &mut u64) -> v1::Outcome {
         let engine = match &put.engine {
             Some(engine) if engine.encoded_len() <= ENGINE_BYTES_MAX => engine,
@@ -49,8 +49,8 @@ impl Engines {
         done(true)
     }
 
-    /// Removes the registration of an engine's worker, if there is one, and then increments `last_revision`, which counts
-    /// the changes of this table.
+    /// Removes an engine worker's registration, if there is one, and then increments `last_revision`, which counts changes to
+    /// this table.
     pub(super) fn remove(&mut self, remove: &v1::RemoveEngine, last_revision: &mut u64) -> v1::Outcome {
         let Some(engine) = &remove.engine else { return done(false) };
         let Some(revision) = self.find(engine) else { return done(false) };

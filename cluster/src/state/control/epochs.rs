@@ -1,7 +1,7 @@
-//! Purge epochs: which keys of engines are revoked (INV-REVOKE, docs/internals/correctness.md).
+//! Purge epochs: which engine keys are revoked (INV-REVOKE, docs/internals/correctness.md).
 //!
-//! Each key of an engine has a model tag and an epoch. A purge raises the epoch of all tags in its namespace, except
-//! those that only other served names have used. It therefore also covers weights that no engine could register.
+//! Each engine key has a model tag and an epoch. A purge raises the epoch of all tags in its namespace, except those that
+//! only other served names have used. It therefore also covers weights that no engine could register.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::state::record::{RecordError, RecordKey, encode_if_present};
 
 /// Highest epoch that follows from the time. It leaves epochs for many purges after a clock has jumped far ahead.
 const TIMED_EPOCH_MAX: u32 = u32::MAX - (1 << 24);
-/// Limit of the uses in the default namespace. An engine adds one for each checkpoint that it loads.
+/// Maximum number of model tag uses in the default namespace. An engine adds one for each checkpoint that it loads.
 const DEFAULT_NAMESPACE_USES_MAX: usize = 1 << 15;
-/// Limit of the uses of a tenant. Every node has a copy.
+/// Maximum number of model tag uses per tenant. Every node has a copy.
 const TENANT_USES_MAX: usize = 1 << 12;
 
-/// The epochs of a namespace's model tags. Only a purge changes them.
+/// The purge epochs for a namespace's model tags. Only a purge changes them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PurgeEpochs {
     /// The epoch of all tags that are not in `spared`.
@@ -42,8 +42,8 @@ impl PurgeEpochs {
         self.spared.get(&model_tag).copied().unwrap_or(self.latest)
     }
 
-    /// Whether a key is from before a purge of its model. A later epoch is valid, because its engine may have learnt of
-    /// a purge before this node.
+    /// Whether a key predates a purge of its model. A later epoch is valid, because the key's engine may have observed a
+    /// purge before this node did.
     pub(crate) fn revokes(&self, key: &BlockKey) -> bool {
         key.model_and_epoch().is_some_and(|(model_tag, epoch)| epoch < self.of(model_tag))
     }
@@ -96,7 +96,7 @@ impl EpochTable {
         }
     }
 
-    /// Whether some uses of a namespace are unknown, so that only a purge of all its models is certain to be complete.
+    /// Whether some tag uses in a namespace are unknown, so that only a purge of all its models is certain to be complete.
     pub(super) fn is_incomplete(&self, namespace: NamespaceId) -> bool {
         self.0.get(&namespace).is_some_and(|entry| entry.is_incomplete)
     }
@@ -109,7 +109,7 @@ impl EpochTable {
         uses.map(|tag_use| tag_use.model_tag).collect()
     }
 
-    /// Begins a new epoch for a model. The epoch is the replicated time in seconds, or higher if it would otherwise not
+    /// Starts a new epoch for a model. The epoch is the replicated time in seconds, or higher if it would otherwise not
     /// increase. A counter would repeat epochs after a recovery that has lost entries.
     pub(super) fn raise(&mut self, model: &v1::PurgedModel, time_ms: u64) {
         let purged_tags = self.tags_of(model);

@@ -14,11 +14,11 @@ use v1::RefusalReason;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
-/// Largest record. Most of it are the settings of the engine, which take about 15 KiB for vLLM.
+/// Maximum record size. Most of a record is the engine settings, which take about 15 KiB for vLLM.
 const LAYOUT_BYTES_MAX: usize = 96 << 10;
 /// A smaller record counts as this size, so that the budgets also limit the number of records.
 const LAYOUT_BYTES_MIN: usize = 4 << 10;
-/// Budget of the default namespace: a thousand versions of weights. Every node has a copy.
+/// The default namespace's budget: a thousand weight versions. Every node has a copy.
 const DEFAULT_NAMESPACE_BYTES_MAX: usize = 4 << 20;
 /// Budget of each tenant.
 const TENANT_BYTES_MAX: usize = 256 << 10;
@@ -45,15 +45,15 @@ impl Layouts {
         self.entries_of(namespace).map(|(_, record)| record)
     }
 
-    /// Registers a layout, or renews its lifetime from `time_ms`, the replicated time. Also removes the expired layouts
-    /// of all namespaces, and evicts other layouts of this namespace if its budget is too small.
+    /// Registers a layout, or renews its lifetime from `time_ms`, the replicated time. Also removes the expired layouts in
+    /// all namespaces, and evicts other layouts in this namespace if its budget is too small.
     pub(super) fn put(&mut self, record: &v1::LayoutRecord, time_ms: u64) -> v1::Outcome {
         let Ok(id) = LayoutRecordId::try_from(&record.id[..]) else {
             return refused(RefusalReason::Malformed, "the id of a layout must be 16 bytes");
         };
         let namespace = NamespaceId(record.namespace_id);
         let mut record = v1::LayoutRecord { used_at_ms: time_ms, ..record.clone() };
-        // A renewal without the settings of the engine keeps those of the registered layout.
+        // A renewal without engine settings keeps the registered layout's settings.
         if record.traits.is_empty()
             && let Some(registered) = self.find(namespace, &id)
         {
@@ -95,7 +95,7 @@ impl Layouts {
     }
 
     /// Chooses the layout to evict from a namespace: the least recently used layout of the model with the most layouts. A
-    /// training run, which has a layout for each version of its weights, therefore displaces only its own layouts.
+    /// training run, which has a layout for each weight version, therefore displaces only its own layouts.
     fn oldest_of_largest_model(&self, namespace: NamespaceId) -> Option<LayoutRecordId> {
         // The first served name identifies the model.
         let mut layouts_by_model = BTreeMap::<Option<&String>, usize>::new();

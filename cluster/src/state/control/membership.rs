@@ -1,4 +1,4 @@
-//! Commands of the control group for operators: draining and removing nodes, and finalizing command versions.
+//! Operator commands in the control group: draining and removing nodes, and finalizing command versions.
 
 use hearth_proto::{NodeId, limits, planted_bug, v1};
 use v1::{NodeState, RefusalReason};
@@ -179,7 +179,7 @@ impl Control {
         outcome::done(true)
     }
 
-    /// Returns the record of a node, or the refusal of a command for a node that is unknown or removed.
+    /// Returns a node's record, or the refusal to send if the node is unknown or removed.
     fn find_member_mut(&mut self, id: NodeId) -> Result<&mut v1::NodeRecord, v1::Outcome> {
         match self.nodes.get_mut(&id) {
             None => Err(refused(RefusalReason::UnknownNode, format!("there is no node {id}"))),

@@ -1,4 +1,4 @@
-//! State of the control group: the cluster's identity, its nodes, engines, layouts, namespaces and pins.
+//! Control group state: the cluster identity, nodes, engines, layouts, namespaces and pins.
 
 mod directory_size;
 mod engines;
@@ -30,7 +30,7 @@ use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
 use super::record::{LayoutRecordId, RecordError, RecordKey, encode_if_present};
 
-/// Bytes of a node's uuid and of a boot id.
+/// Length of a node uuid or a boot id, in bytes.
 const ID_BYTES: usize = 16;
 /// Boot ids of replaced processes that are remembered for each node.
 const RETIRED_BOOT_IDS_MAX: usize = 16;
@@ -194,7 +194,7 @@ impl Control {
         }
     }
 
-    /// Advances the replicated time, and removes expired pins. The time begins with the bootstrap.
+    /// Advances the replicated time, and removes expired pins. The time starts at bootstrap.
     pub(super) fn advance(&mut self, stamp_ms: u64) {
         if let Some(cluster) = &mut self.cluster {
             self.tenancy.advance(cluster, stamp_ms);
@@ -216,7 +216,7 @@ impl Control {
         &self.engines
     }
 
-    /// Number of the last change of the registered engines.
+    /// Revision of the registered engine list.
     pub(crate) fn engine_revision(&self) -> u64 {
         self.cluster.as_ref().map_or(0, |cluster| cluster.engine_revision)
     }
@@ -330,8 +330,8 @@ impl Control {
             );
             return refused(RefusalReason::NodeRemoved, detail);
         }
-        // A node that has registered asks to join again, so its folder is a copy from before it joined. That folder
-        // lacks the node's votes.
+        // A node that has registered asks to join again, so its data directory is a copy from before it joined. That copy is
+        // missing the node's votes.
         if node.incarnation > 0 {
             let detail = format!("node {id} has registered since its data directory was in this state");
             return refused(RefusalReason::OldFolder, detail);
@@ -417,9 +417,9 @@ impl Control {
         outcome::registered(node.incarnation)
     }
 
-    /// Whether the process `boot_id` runs on a copy of its node's data folder from before the node's last registration.
-    /// Such a folder has lost votes and entries. A `start_count` of zero is always accepted, because benchmarks and test
-    /// tools do not count their starts.
+    /// Whether the process `boot_id` runs on a copy of its node's data directory from before the node's last registration.
+    /// Such a copy has lost votes and entries. A `start_count` of zero is always accepted, because benchmarks and test tools
+    /// do not count their starts.
     pub(crate) fn has_old_folder(&self, id: NodeId, boot_id: &[u8], start_count: u64) -> bool {
         self.node(id).is_some_and(|node| has_old_folder(node, boot_id, start_count))
     }
@@ -463,8 +463,8 @@ impl Control {
         }
     }
 
-    /// A snapshot from before purge epochs has no uses of model tags. They are derived as from the log, so that members agree
-    /// wherever their snapshots end. In a later snapshot, the record of epochs follows and replaces them.
+    /// A snapshot from before purge epochs has no model tag uses. They are derived as from the log, so that members agree
+    /// wherever their snapshots end. In a later snapshot, the epoch record follows and replaces them.
     fn restore_layout(
         &mut self,
         namespace: NamespaceId,
@@ -540,14 +540,14 @@ pub(crate) fn is_retired(node: &v1::NodeRecord) -> bool {
     node.state() == NodeState::Removed || node.is_replaced
 }
 
-/// Whether a process uses an old copy of its node's folder. The process that registered last has the start count of the
-/// record, and any later process with the same folder has a higher count.
+/// Whether a process uses an old copy of its node's data directory. The process that registered last has the recorded start
+/// count, and any later process with the same data directory has a higher count.
 fn has_old_folder(node: &v1::NodeRecord, boot_id: &[u8], start_count: u64) -> bool {
     planted_bug!(OldFolderAccepted => return false);
     node.boot_id != boot_id && (1..=node.start_count).contains(&start_count)
 }
 
-/// Limits the length of a node's texts, so that no node can fill the state of the cluster (INV-BOUND).
+/// Limits the length of a node's strings, so that no node can fill the cluster state (INV-BOUND).
 fn check_texts(texts: [&String; 4]) -> Result<(), v1::Outcome> {
     let limit = limits::NODE_TEXT_BYTES_MAX;
     if texts.iter().any(|text| text.len() > limit) {
@@ -571,7 +571,7 @@ fn check_registration_fields(register: &v1::RegisterNode) -> Result<(), v1::Outc
 }
 
 /// Refuses a process that must not serve with the identity of `node`: the node was removed, the build is older than the
-/// cluster's version, a later process has replaced this one, or the data folder is an old copy.
+/// cluster's version, a later process has replaced this one, or the data directory is an old copy.
 fn check_registering_process(
     node: &v1::NodeRecord,
     register: &v1::RegisterNode,
@@ -589,7 +589,7 @@ fn check_registering_process(
         return Err(refused(RefusalReason::Version, detail));
     }
     // A replaced process cannot register again, even if its request was only delayed. It may use a copy of the data
-    // folder, and two processes must never serve with one identity (INV-FENCE).
+    // directory, and two processes must never serve with one identity (INV-FENCE).
     if node.retired_boot_ids.contains(&register.boot_id) {
         return Err(outcome::superseded(Incarnation(node.incarnation)));
     }

@@ -1,8 +1,8 @@
-//! Namespaces: the tenants of a cluster, with their quotas and the defaults for their blocks.
+//! Namespaces: a cluster's tenants, with their quotas and the defaults for their blocks.
 //!
 //! Blocks name their namespace by its id, so no id may be issued twice (INV-TENANT). A recovery loses log entries, and the
 //! same old metadata can be recovered several times, so no stored counter can ensure that. A recovered cluster therefore
-//! starts its ids at the seconds of its clock, and never issues one that is ahead of the clock. Ids have 32 bits, which
+//! starts its ids at the current time in seconds, and never issues one that is ahead of the clock. Ids have 32 bits, which
 //! suffices until the year 2106.
 
 use std::collections::BTreeMap;
@@ -179,7 +179,7 @@ pub(super) fn skip_lost_ids(cluster: &mut v1::ClusterRecord) {
     }
 }
 
-/// Raises the counter of ids to the seconds of the replicated time, if this is the first command after a recovery.
+/// Raises the id counter to the replicated time in seconds, if this is the first command after a recovery.
 pub(super) fn raise_ids_after_recovery(cluster: &mut v1::ClusterRecord) {
     if !std::mem::take(&mut cluster.awaits_clock) {
         return;
@@ -195,7 +195,7 @@ fn id_of_clock(cluster: &v1::ClusterRecord) -> Option<u32> {
     u32::try_from(cluster.time_ms / 1_000).ok().filter(|id| *id <= u32::MAX - SKIPPED_IDS)
 }
 
-/// Checks the name and the limits of a namespace. The error is the text of the refusal.
+/// Checks a namespace's name and limits. The error is the refusal message.
 fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
     check_namespace_name(&spec.name)?;
     if spec.name == NamespaceId::DEFAULT_NAME && spec.namespace_id != NamespaceId::DEFAULT.0 {
@@ -228,7 +228,7 @@ fn check_spec(spec: &v1::NamespaceSpec) -> Result<(), String> {
 /// Checks that a namespace can have this name.
 ///
 /// # Errors
-/// The text of the refusal, which states the rule.
+/// The refusal message, which states the rule.
 pub fn check_namespace_name(name: &str) -> Result<(), String> {
     let limit = NAMESPACE_NAME_BYTES_MAX;
     let has_valid_length = (1..=limit).contains(&name.len());

@@ -1,5 +1,5 @@
-//! Index of the nodes by a property such as their name. Every node applies every admission, so an admission must not
-//! search all nodes.
+//! Node index, keyed by a property such as their name. Every node applies every admission, so an admission must not search
+//! all nodes.
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;

@@ -1,4 +1,4 @@
-//! Checks the commands that other nodes propose, so that a faulty node cannot hide the blocks of a healthy one, or stop it
+//! Checks the commands that other nodes propose, so that a faulty node cannot hide a healthy node's blocks, or stop that node
 //! (INV-MEMBER).
 
 use std::ops::Range;
@@ -28,7 +28,7 @@ pub(crate) enum PeerCommand {
         /// The incarnation that is declared down.
         incarnation: Incarnation,
     },
-    /// The command registers a process. The leader accepts it only if the new process answers at its address and the
+    /// The command registers a process. The leader accepts it only if the new process responds at its address and the
     /// replaced process does not.
     Registration {
         /// The new process.

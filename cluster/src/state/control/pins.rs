@@ -16,9 +16,9 @@ use crate::state::{BlockMap, NamespaceCounts};
 
 /// Largest number of pins in a namespace.
 pub(in crate::state) const PINS_MAX: usize = 4_096;
-/// Largest number of blocks in all pins of a cluster.
+/// Maximum number of blocks in all pins, cluster-wide.
 pub(in crate::state) const PINNED_BLOCKS_MAX: usize = 262_144;
-/// Longest duration of a pin that is not renewed: 30 days. A pin that its owner forgets thus frees its quota in the end.
+/// Maximum TTL for a pin that is not renewed: 30 days. A pin that its owner forgets thus eventually frees its quota.
 pub(in crate::state) const PIN_TTL_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
 const _: () = {
@@ -49,7 +49,7 @@ pub(crate) struct Pins {
     expiry_queue: ExpiryQueue<(NamespaceId, PinId)>,
     /// The totals of each namespace, derived from the pins.
     usage: BTreeMap<NamespaceId, PinUsage>,
-    /// The blocks in the pins of each namespace. A block counts once for each of its pins.
+    /// Pinned block count per namespace. A block counts once for each of its pins.
     block_counts: NamespaceCounts,
     /// The pins that contain each block.
     pins_by_block: BlockMap<SmallVec<[PinId; 1]>>,
@@ -64,7 +64,7 @@ impl Pins {
         self.by_id.range(all).map(|((_, id), pin)| (id, pin))
     }
 
-    /// Number and size of the pins of a namespace.
+    /// Count and size of a namespace's pins.
     pub(crate) fn usage(&self, namespace: NamespaceId) -> PinUsage {
         self.usage.get(&namespace).copied().unwrap_or_default()
     }
@@ -157,7 +157,7 @@ impl Pins {
         done(has_existed)
     }
 
-    /// Refuses a pin that would exceed the namespace's pin quota, its number of pins, or its share of all pinned blocks.
+    /// Refuses a pin that would exceed the namespace's pin quota, its pin count limit, or its share of all pinned blocks.
     /// `replaced` is the existing pin with the same id, which does not count against these limits.
     fn check_limits(
         &self,

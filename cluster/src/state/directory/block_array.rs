@@ -1,8 +1,8 @@
-//! The blocks of a directory group, in an array that grows without moving them.
+//! A directory group's blocks, in an array that grows without moving them.
 //!
-//! A slot holds the hash of a block. Blocks are in the order in which they were reported, so the blocks of a chain are
-//! adjacent and share one run for everything else (`run_page.rs`). The array grows by one chunk at a time, so that no
-//! command takes long. Slots differ between the replicas of a group, and must not influence any outcome.
+//! A slot holds a block hash. Blocks are in the order in which they were reported, so a chain's blocks are adjacent and share
+//! one run for everything else (`run_page.rs`). The array grows by one chunk at a time, so that no command takes long. Slots
+//! differ between a group's replicas, and must not influence any outcome.
 //!
 //! While a snapshot is being written, a page that it has not reached yet is preserved before it changes.
 
@@ -15,7 +15,7 @@ use super::block_run::BlockRun;
 use super::free_slots::FreeSlots;
 use super::run_page::{PAGE_SLOTS, RunPage};
 
-/// Pages that are allocated together, one for each bit of a word of the node filter.
+/// Number of pages that are allocated together, one per bit in a node filter word.
 const CHUNK_PAGES: usize = 64;
 /// Slots that are allocated together.
 pub(super) const CHUNK_SLOTS: usize = CHUNK_PAGES * PAGE_SLOTS;
@@ -31,7 +31,7 @@ pub(super) struct BlockArray {
     /// Number of pages that have been used.
     page_count: usize,
     block_count: usize,
-    /// Bytes of all runs beyond the first of each page.
+    /// Bytes used by all runs except the first on each page.
     run_bytes: isize,
     free: FreeSlots,
     /// Present while a snapshot is being written.
@@ -44,14 +44,14 @@ struct BlockChunk {
     /// The hash in a free slot has no meaning.
     hashes: Box<[u64]>,
     pages: Box<[RunPage]>,
-    /// For each bit of the node filter, the pages in which it is set: those that may have a replica of such a node.
+    /// For each node filter bit, the pages in which it is set: those that may have a replica on a node with that bit.
     node_filter: Box<[u64]>,
 }
 
 /// A run of blocks, as it lies in the array.
 pub(super) struct StoredRun<'a> {
     pub(super) first_slot: u32,
-    /// The hash of each block, in the order of the slots.
+    /// Each block's hash, in slot order.
     pub(super) hashes: &'a [u64],
     pub(super) run: &'a BlockRun,
 }
@@ -61,7 +61,7 @@ pub(super) struct StoredRun<'a> {
 pub(crate) struct ShadowCopy {
     /// Pages below this one have been written.
     next_page: AtomicUsize,
-    /// For each page that existed when the snapshot began, its encoding at that time if it has changed since.
+    /// For each page that existed when the snapshot started, its encoding at that time if it has changed since.
     saved: Vec<Option<Box<[u8]>>>,
 }
 
@@ -138,8 +138,8 @@ impl BlockArray {
         self.page(page_of(slot)).prefetch_run(offset_in_page(slot));
     }
 
-    /// Prefetches pages that the caller is about to scan. The runs of five evenly spaced slots in each page are
-    /// prefetched too, as a sample of the page's list of runs.
+    /// Prefetches pages that the caller is about to scan. The runs of five evenly spaced slots in each page are prefetched
+    /// too, as a sample of the page's run list.
     pub(super) fn prefetch_pages(&self, pages: &[usize]) {
         // The address of a run is read from its page, so all pages are requested first.
         for page in pages {
@@ -164,8 +164,8 @@ impl BlockArray {
         })
     }
 
-    /// The numbers of the pages that may have replicas of a node, in ascending order. The result includes every such
-    /// page, but also others: nodes share the bits of the filter, and a removal does not clear its bit.
+    /// The numbers of the pages that may have replicas on a node, in ascending order. The result includes every such page,
+    /// but also others: nodes share filter bits, and a removal does not clear its bit.
     pub(super) fn pages_of(&self, node_number: u16) -> impl Iterator<Item = usize> {
         self.chunks.iter().enumerate().flat_map(move |(chunk_number, chunk)| {
             let pages_in_chunk = set_bits(chunk.node_filter[filter_bit(node_number)]);
@@ -187,8 +187,8 @@ impl BlockArray {
         slot
     }
 
-    /// Replaces the run of a block by one that differs in the tiers of one node. If the new run has no replicas, the
-    /// block is removed and its slot becomes free.
+    /// Replaces a block's run with one that differs in one node's tiers. If the new run has no replicas, the block is removed
+    /// and its slot becomes free.
     pub(super) fn update(&mut self, slot: u32, run: &BlockRun, node_number: u16) {
         self.set_run(slot, run);
         if run.is_free() {
@@ -218,7 +218,7 @@ impl BlockArray {
         }
     }
 
-    /// Begins to use the next page, and allocates a chunk for it if necessary.
+    /// Starts using the next page, and allocates a chunk for it if necessary.
     fn add_page(&mut self) {
         assert!(self.slots() + PAGE_SLOTS < u32::MAX as usize, "a directory group holds under 2^32 blocks");
         if self.page_count == self.chunks.len() * CHUNK_PAGES {
@@ -248,8 +248,8 @@ impl BlockArray {
         self.run_bytes += page.set(offset_in_page(slot), run);
     }
 
-    /// Records that the page of `slot` may have a replica of a node. The record is a bit in the node filter, with which
-    /// [`Self::pages_of`] finds the pages of a node without reading all pages.
+    /// Records that the page of `slot` may have a replica on a node. The record is a bit in the node filter, with which
+    /// [`Self::pages_of`] finds a node's pages without reading all pages.
     #[inline]
     fn add_to_filter(&mut self, slot: u32, node_number: u16) {
         let chunk = &mut self.chunks[slot as usize / CHUNK_SLOTS];
@@ -270,7 +270,7 @@ impl BlockArray {
         }
     }
 
-    /// Begins a snapshot of the current blocks, without copying any yet. From now on, a page that the snapshot has not
+    /// Starts a snapshot of the current blocks, without copying any yet. From now on, a page that the snapshot has not
     /// written is saved before its first change.
     pub(super) fn begin_shadow_copy(&mut self) {
         self.shadow = Some(ShadowCopy { next_page: AtomicUsize::new(0), saved: vec![None; self.page_count] });
@@ -282,7 +282,7 @@ impl BlockArray {
         self.shadow.take()
     }
 
-    /// Appends the blocks of the snapshot's next pages to `out`, as they were when the snapshot began. One call covers
+    /// Appends the blocks in the snapshot's next pages to `out`, as they were when the snapshot started. One call covers
     /// `slots_max` slots, rounded up to whole pages. Returns whether pages remain.
     pub(super) fn write_shadow_copy(&self, slots_max: u32, out: &mut Vec<u8>) -> bool {
         let Some(shadow) = &self.shadow else { return false };
@@ -311,7 +311,7 @@ impl BlockArray {
             return;
         }
 
-        // This is an estimate: eight bytes for the hash of each block, and two for its part of a run.
+        // This is an estimate: eight bytes for each block's hash, and two for its share of a run.
         let mut bytes = Vec::with_capacity(PAGE_SLOTS * 10);
         self.encode(page, &mut bytes);
         if let Some(shadow) = &mut self.shadow {
@@ -319,7 +319,7 @@ impl BlockArray {
         }
     }
 
-    /// Appends the blocks of a page in the encoding of snapshots.
+    /// Appends a page's blocks in the snapshot encoding.
     fn encode(&self, page: usize, out: &mut Vec<u8>) {
         for StoredRun { hashes, run, .. } in self.runs(page) {
             run.encode(hashes, out);

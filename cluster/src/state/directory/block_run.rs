@@ -1,7 +1,7 @@
-//! What adjacent blocks share, and its encoding in snapshots.
+//! Block runs: the fields that adjacent blocks share, and their snapshot encoding.
 //!
-//! A run is encoded little-endian: namespace (u32), payload length (u32), number of replicas (u16), number of blocks
-//! (u16), each replica (node number u16, tiers u8), and the hash of each block (u64).
+//! A run is encoded little-endian: namespace (u32), payload length (u32), replica count (u16), block count (u16), each
+//! replica (node number u16, tiers u8), and each block's hash (u64).
 
 use std::sync::Arc;
 
@@ -133,8 +133,8 @@ impl BlockRun {
         out.extend(hashes.iter().flat_map(|hash| hash.to_le_bytes()));
     }
 
-    /// Decodes the first run in a record of a snapshot, and advances `bytes` past it. Returns the run and the
-    /// little-endian hashes of its blocks. Refuses a run that is truncated, is empty, or has invalid replicas.
+    /// Decodes the first run in a snapshot record, and advances `bytes` past it. Returns the run and the little-endian hashes
+    /// of its blocks. Refuses a run that is truncated, is empty, or has invalid replicas.
     pub(super) fn decode<'a>(bytes: &mut &'a [u8]) -> Result<(Self, &'a [[u8; 8]]), RecordError> {
         let namespace = NamespaceId(u32::from_le_bytes(take_field(bytes)?));
         let payload_len = u32::from_le_bytes(take_field(bytes)?);

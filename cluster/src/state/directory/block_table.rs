@@ -1,8 +1,8 @@
-//! All blocks of a directory group with their replicas, and the index that finds them.
+//! All blocks in a directory group with their replicas, and the index that finds them.
 //!
-//! The hash of a block determines one of 256 ranges, each with an index of its own. The operations on a range are
-//! therefore short: growing its index, and comparing or dropping a node's replicas. A lookup of a chain needs few of
-//! the indexes, because the blocks of a chain are adjacent in the array.
+//! A block's hash selects one of 256 ranges, each with its own index. The operations on a range are therefore short: growing
+//! its index, and comparing or dropping a node's replicas. A chain lookup needs few indexes, because a chain's blocks are
+//! adjacent in the array.
 
 use hearth_proto::{Fingerprint, NamespaceId, prefetch};
 use smallvec::SmallVec;
@@ -14,7 +14,7 @@ use crate::state::record::RecordError;
 
 /// Hash ranges of a directory group.
 pub(super) const RANGES: usize = 256;
-/// Parts of a chain that are searched concurrently, so that the processor fetches the memory for all of them at once.
+/// Number of chain parts that are searched concurrently, so that the processor fetches their memory in parallel.
 const CHAIN_CURSORS: usize = 32;
 /// Distance, in blocks of a chain, at which memory is prefetched.
 const PREFETCH_DISTANCE: i32 = 32;
@@ -34,7 +34,7 @@ pub(super) struct BlockTable {
     last_change: RunChangeCache,
 }
 
-/// The last change of a run, with its result. The next block of a chain usually repeats it.
+/// The last run change, with its result. The next block in a chain usually repeats it.
 #[derive(Debug)]
 struct RunChangeCache {
     run: BlockRun,
@@ -52,7 +52,7 @@ pub(super) struct SlotReplica {
     pub(super) tiers: u8,
 }
 
-/// A change of one node's replicas of a block: their tiers before and after it.
+/// A change to one node's replicas of a block: the tiers before and after.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TierChange {
     pub(super) before: u8,
@@ -82,10 +82,10 @@ impl BlockTable {
         self.blocks.memory_bytes() + index_bytes
     }
 
-    /// Looks up the blocks of a chain, and calls `visit` for each in the order of `fingerprints`.
+    /// Looks up a chain's blocks, and calls `visit` for each in the order of `fingerprints`.
     ///
-    /// `visit` receives the number of the block's hash range, and the block's replicas ordered by node number. A block
-    /// that is not stored has no replicas.
+    /// `visit` receives the block's hash range number, and the block's replicas ordered by node number. A block that is not
+    /// stored has no replicas.
     #[inline]
     pub(super) fn find_each(
         &self,
@@ -108,8 +108,8 @@ impl BlockTable {
         }
     }
 
-    /// Returns the run of each slot, or `None` where `slots` has no slot, and prefetches these runs. The adjacent slots
-    /// of a chain usually share a run, which is then not searched again for each of them.
+    /// Returns each slot's run, or `None` where `slots` has no slot, and prefetches these runs. A chain's adjacent slots
+    /// usually share a run, which is then not searched again for each of them.
     #[inline]
     fn runs_of(&self, slots: &[Option<u32>]) -> Vec<Option<&BlockRun>> {
         let mut runs = vec![None; slots.len()];
@@ -146,8 +146,8 @@ impl BlockTable {
         }
     }
 
-    /// Writes the slot that has the hash of each fingerprint into `slots`, or `None` if there is no such slot. Only
-    /// hashes are compared, so the caller must check that the slot is not free and has a block of the right namespace.
+    /// Writes the slot that has each fingerprint's hash into `slots`, or `None` if there is no such slot. Only hashes are
+    /// compared, so the caller must check that the slot is not free and has a block in the right namespace.
     ///
     /// Several cursors search parts of the chain in turn, so that the memory for one cursor is fetched while the others
     /// advance.
@@ -167,9 +167,8 @@ impl BlockTable {
         }
     }
 
-    /// Finds the slots of a cursor's next blocks, until its part of the chain ends or the search needs memory that was
-    /// not prefetched. In that case it prefetches the memory and returns, so that other cursors run while the memory
-    /// arrives.
+    /// Finds the slots for a cursor's next blocks, until its part of the chain ends or the search needs memory that was not
+    /// prefetched. In that case it prefetches the memory and returns, so that other cursors run while the memory arrives.
     ///
     /// A block is first expected next to the previous block. If it is not there, the index supplies a candidate slot,
     /// whose hash is then compared. The cursor's [`LookupStage`] records at which of these steps the next call continues.
@@ -211,7 +210,7 @@ impl BlockTable {
             }
             // The next block is expected in a neighbouring slot, so the hashes of the slots ahead are prefetched.
             if !was_expected {
-                // A series of adjacent slots begins, none of which is prefetched yet.
+                // A series of adjacent slots starts, none of which is prefetched yet.
                 for distance in (0..PREFETCH_DISTANCE).step_by(HASHES_PER_CACHE_LINE) {
                     self.blocks.prefetch_hash(cursor.slot_ahead(distance));
                 }
@@ -226,8 +225,8 @@ impl BlockTable {
         self.index_for(hash).prefetch(hash);
     }
 
-    /// Prefetches the index entries, slots and runs of blocks that are about to change, so that their cache misses
-    /// overlap. Returns the probable slot of each block, as a hint for [`Self::change`].
+    /// Prefetches the index entries, slots and runs of blocks that are about to change, so that their cache misses overlap.
+    /// Returns each block's probable slot, as a hint for [`Self::change`].
     pub(super) fn prefetch(&self, hashes: &[u64]) -> SmallVec<[Option<u32>; PREFETCH_BLOCKS]> {
         // Each pass reads what the previous one has prefetched: the index leads to the slot, and the slot to the run.
         for hash in hashes {
@@ -285,7 +284,7 @@ impl BlockTable {
         TierChange { before: 0, after, payload_len }
     }
 
-    /// Changes the tiers of a node's replica of the block in a slot. A block that loses its last replica is removed.
+    /// Changes the tiers on which a node stores the block in a slot. A block that loses its last replica is removed.
     #[inline]
     fn change_at(&mut self, slot: u32, node_number: u16, new_tiers: impl FnOnce(u8) -> u8) -> TierChange {
         let run = self.blocks.run(slot);
@@ -304,13 +303,13 @@ impl BlockTable {
         change
     }
 
-    /// Returns a node's replicas in some hash ranges and on some tiers, in arbitrary order. For each range,
-    /// `tiers_by_range` has the bits of the wanted tiers; zero skips the range.
+    /// Returns a node's replicas in some hash ranges and on some tiers, in arbitrary order. For each range, `tiers_by_range`
+    /// has the bits for the wanted tiers; zero skips the range.
     ///
-    /// The search reads either the pages that may have replicas of the node, or all blocks of the wanted ranges through
-    /// their indexes, whichever is estimated to be faster.
+    /// The search reads either the pages that may have replicas on the node, or all blocks in the wanted ranges through their
+    /// indexes, whichever is estimated to be faster.
     pub(super) fn replicas_of(&self, node_number: u16, tiers_by_range: &[u8; RANGES]) -> Vec<SlotReplica> {
-        // Reading this number of pages takes as long as reading all blocks of the ranges through their indexes.
+        // Reading this many pages takes as long as reading all blocks in the ranges through their indexes.
         let range_count = tiers_by_range.iter().filter(|tiers| **tiers != 0).count();
         let break_even_pages = (range_count * self.blocks.len()).div_ceil(RANGES * PAGE_COST_BLOCKS);
 
@@ -322,7 +321,7 @@ impl BlockTable {
         }
     }
 
-    /// Finds the replicas for [`Self::replicas_of`] among all blocks of the ranges of interest.
+    /// Finds the replicas for [`Self::replicas_of`] among all blocks in the selected ranges.
     fn replicas_from_indexes(&self, node_number: u16, tiers_by_range: &[u8; RANGES]) -> Vec<SlotReplica> {
         let mut replicas = Vec::new();
         for (range, wanted_tiers) in tiers_by_range.iter().enumerate() {
@@ -368,9 +367,9 @@ impl BlockTable {
         replicas
     }
 
-    /// Removes the tiers in `replicas` from a node's blocks, and removes each block that loses its last replica. The
-    /// slots must come from [`Self::replicas_of`], with no change of the table since. Calls `on_dropped` with the hash
-    /// and the change of each block, so that the caller can update the node's totals.
+    /// Removes the tiers in `replicas` from a node's blocks, and removes each block that loses its last replica. The slots
+    /// must come from [`Self::replicas_of`], with no change to the table since. Calls `on_dropped` with each block's hash and
+    /// change, so that the caller can update the node's totals.
     pub(super) fn drop_replicas(
         &mut self,
         node_number: u16,
@@ -431,7 +430,7 @@ impl BlockTable {
         Ok(())
     }
 
-    /// Every block as a run of its own in the encoding of snapshots, sorted: the canonical bytes.
+    /// Returns the canonical bytes: every block as its own run in the snapshot encoding, sorted.
     #[cfg(any(test, feature = "sim"))]
     pub(super) fn canonical(&self) -> Vec<Vec<u8>> {
         let mut blocks = Vec::new();
@@ -478,8 +477,8 @@ fn is_in_namespace(run: &BlockRun, namespace: NamespaceId) -> bool {
 }
 
 impl RunChangeCache {
-    /// Returns `run` with the tiers of a node replaced by `tiers`. The last result is cached, because the blocks of a
-    /// chain usually repeat the same change, and a long list of replicas would be allocated again for each of them.
+    /// Returns `run` with a node's tiers replaced by `tiers`. The last result is cached, because a chain's blocks usually
+    /// repeat the same change, and a long replica list would be allocated again for each of them.
     #[inline]
     fn with_tiers(&mut self, run: &BlockRun, node_number: u16, tiers: u8) -> &BlockRun {
         let replica = ReplicaBits::new(node_number, tiers);
@@ -547,10 +546,10 @@ impl<'a> ChainCursor<'a> {
         matches!(self.stage, LookupStage::ExpectedSlot)
     }
 
-    /// Records the slot of the current block, or `None` if the block is not stored, and continues with the next block.
+    /// Records the current block's slot, or `None` if the block is not stored, and continues with the next block.
     ///
-    /// The next block is expected in a neighbouring slot after two adjacent blocks, or after the first block of the
-    /// part. Otherwise it is searched in the index.
+    /// The next block is expected in a neighbouring slot after two adjacent blocks, or after the part's first block.
+    /// Otherwise it is searched in the index.
     #[inline]
     fn record_slot(&mut self, slot: Option<u32>) {
         let is_first_block = self.position == 0;
@@ -574,8 +573,8 @@ impl<'a> ChainCursor<'a> {
     }
 }
 
-/// Returns the hash of a block, which identifies it within its namespace, and determines its range and its position in
-/// the index. All nodes must compute the same value, so the function is part of the protocol.
+/// Returns a block's hash, which identifies it within its namespace, and determines its range and its position in the index.
+/// All nodes must compute the same value, so the function is part of the protocol.
 #[inline]
 pub(super) fn hash(fingerprint: &Fingerprint) -> u64 {
     fingerprint.words[1] ^ namespace_mask(fingerprint.namespace)
@@ -588,8 +587,8 @@ fn namespace_mask(namespace: NamespaceId) -> u64 {
     u64::from(namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Reconstructs the fingerprint of a stored block from its hash, by undoing [`hash`]. The first word of the result is
-/// zero, because the directory does not store that word.
+/// Reconstructs a stored block's fingerprint from its hash, by undoing [`hash`]. The result's first word is zero, because the
+/// directory does not store that word.
 pub(super) fn stored_fingerprint(namespace: NamespaceId, hash: u64) -> Fingerprint {
     Fingerprint { namespace, words: [0, hash ^ namespace_mask(namespace)] }
 }
@@ -600,8 +599,8 @@ pub(super) fn range_of(hash: u64) -> usize {
     (hash >> 56) as usize
 }
 
-/// Returns the digest of one block. The digests of a node's blocks in a range are added up and compared between nodes,
-/// so the function is part of the protocol.
+/// Returns one block's digest. A node's block digests in a range are added up and compared between nodes, so the function is
+/// part of the protocol.
 #[inline]
 pub(super) fn digest(hash: u64) -> u64 {
     let mixed = hash.rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);

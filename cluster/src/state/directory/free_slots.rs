@@ -1,4 +1,4 @@
-//! The choice of free slots for new blocks.
+//! Free slot selection for new blocks.
 //!
 //! Long gaps are filled first, so that a chain is split into few runs. Short gaps are left alone while they waste little
 //! memory, because they grow when their neighbours are evicted.
@@ -25,7 +25,7 @@ pub(super) struct FreeSlots {
 
 impl FreeSlots {
     /// Records that a page has a gap of `slots` adjacent free slots, by listing the page in every size class that the gap
-    /// satisfies. New pages must be added in the order of their numbers.
+    /// satisfies. New pages must be added in page number order.
     pub(super) fn add_gap(&mut self, page: usize, slots: usize) {
         if page == self.classes_by_page.len() {
             self.classes_by_page.push(0);
@@ -66,8 +66,8 @@ impl FreeSlots {
         self.reserved.pop()
     }
 
-    /// Fills `reserved` with the slots of all gaps in a page that have at least 2^`class` slots. The list is in
-    /// descending order, so that [`Self::take`] pops ascending slots, and the blocks of a chain become adjacent.
+    /// Fills `reserved` with the slots of all gaps in a page that have at least 2^`class` slots. The list is in descending
+    /// order, so that [`Self::take`] pops ascending slots, and a chain's blocks become adjacent.
     fn reserve_gaps(&mut self, page_number: usize, page: &RunPage, class: usize) {
         debug_assert!(self.reserved.is_empty(), "a slot must not be reserved twice");
         let first_slot = page_number * PAGE_SLOTS;

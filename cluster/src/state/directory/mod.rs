@@ -1,14 +1,14 @@
-//! State of a directory group: which node has which block on which tier.
+//! Directory group state: which node has which block on which tier.
 //!
-//! The directory trusts the reports of each node, and fences them by incarnation and sequence number. Only the control
-//! state knows whether an incarnation still serves. Lookups combine both, so that one command in the control group
-//! hides all replicas of a node.
+//! The directory trusts each node's reports, and fences them by incarnation and sequence number. Only the control state knows
+//! whether an incarnation still serves. Lookups combine both, so that one command in the control group hides all replicas on
+//! a node.
 //!
-//! The namespace and 64 bits of the fingerprint identify a block. If two blocks have the same ones, a reader may be sent
-//! to a node with the other block. That is only a miss, because nodes compare whole keys.
+//! The namespace and 64 bits of the fingerprint identify a block. If two blocks match in both, a reader may be sent to a node
+//! with the other block. That is only a miss, because nodes compare whole keys.
 //!
-//! While the directory is full, each node has a share of the group: the number of its blocks at that time, and a few more.
-//! The group lists new blocks beyond the share up to a limit. Its answer names that surplus, which the node then evicts.
+//! While the directory is full, each node has a share of the group: its block count at that time, plus a few more. The group
+//! lists new blocks beyond the share up to a limit. Its response reports that surplus, which the node then evicts.
 
 mod block_array;
 mod block_run;
@@ -62,7 +62,7 @@ pub(crate) struct Replica {
 /// Blocks with the same namespace, length and replicas.
 #[derive(Debug)]
 pub(crate) struct ListedRun {
-    /// The first of the blocks. The first word of its fingerprint is not stored, and zero.
+    /// The first block. The first word of its fingerprint is not stored, and reads as zero.
     pub(crate) first: Fingerprint,
     pub(crate) blocks: u64,
     /// Length of each payload in bytes.
@@ -75,7 +75,7 @@ pub(crate) struct ListedRun {
 pub(crate) struct Directory {
     table: BlockTable,
     replica_nodes: ReplicaNodes,
-    /// The number of the last snapshot that was begun.
+    /// The number of the last snapshot that was started.
     snapshot_number: u64,
     expiring: ExpiringState,
 }
@@ -120,7 +120,7 @@ pub(crate) struct SnapshotCursor {
     snapshot_number: u64,
 }
 
-/// The snapshot cannot be continued, because another one was begun.
+/// The snapshot cannot be continued, because another one was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("another snapshot was started before this one was written")]
 pub(crate) struct SnapshotSuperseded;
@@ -144,8 +144,7 @@ impl ReplicaNodes {
         }
     }
 
-    /// Converts the stored form of a replica to a [`Replica`] with its node id and incarnation. `range` is the hash range
-    /// of the block.
+    /// Converts a stored replica to a [`Replica`] with its node id and incarnation. `range` is the block's hash range.
     ///
     /// Returns `None` if the node's current incarnation has not resynced that range yet. The replica then comes from an
     /// earlier incarnation, and may no longer exist (INV-FENCE).
@@ -187,7 +186,7 @@ impl ReplicaNodes {
         }
     }
 
-    /// Restores the record of a node or of a free number. The records must arrive in the order of their numbers.
+    /// Restores the record for a node or a free number. The records must arrive in number order.
     fn restore(&mut self, number: u16, value: &[u8]) -> Result<(), RecordError> {
         let replica_node = ReplicaNode::read(value)?;
         let is_next_number = usize::from(number) == self.by_number.len() && number < REPLICA_NODES_MAX;
@@ -215,8 +214,8 @@ impl ReplicaNodes {
 }
 
 impl Directory {
-    /// Calls `visit` for each replica of these blocks, with the block's position in `fingerprints`. The order is that
-    /// of the blocks, then that of the node numbers. Replicas of an earlier incarnation are skipped.
+    /// Calls `visit` for each replica of these blocks, with the block's position in `fingerprints`. Replicas are ordered by
+    /// block, then by node number. Replicas from an earlier incarnation are skipped.
     #[inline]
     pub(crate) fn visit_replicas(&self, fingerprints: &[Fingerprint], mut visit: impl FnMut(usize, Replica)) {
         let mut position = 0;
@@ -267,8 +266,8 @@ impl Directory {
         self.table.blocks.len()
     }
 
-    /// Estimates the bytes of memory that the blocks and the nodes' records occupy. Memory that removed blocks have left
-    /// for new ones does not count. The value differs between the replicas of a group.
+    /// Estimates the memory that the blocks and node records occupy, in bytes. Memory that removed blocks have left for new
+    /// ones does not count. The value differs between a group's replicas.
     pub(crate) fn memory_bytes(&self) -> u64 {
         // A node usually has digests for two tiers.
         let node_bytes = size_of::<ReplicaNode>() + 2 * RANGES * size_of::<u64>();
@@ -276,7 +275,7 @@ impl Directory {
         (self.table.memory_bytes() + node_count * node_bytes) as u64
     }
 
-    /// Number of pages, each with up to 256 blocks. Pages differ between the copies of a group.
+    /// Number of pages, each with up to 256 blocks. Pages differ between a group's copies.
     pub(crate) fn page_count(&self) -> usize {
         self.table.blocks.page_count()
     }
@@ -336,8 +335,8 @@ impl Directory {
         self.replicas(&id).iter().any(|replica| !is_named_dead(replica, claim))
     }
 
-    /// Adds the directory to the digest with which the members compare their states. For each node it hashes the progress
-    /// of its reports and the sums of its block digests, so that no block has to be read.
+    /// Adds the directory to the digest with which the members compare their states. For each node it hashes the report
+    /// progress and the block digest sums, so that no block has to be read.
     pub(super) fn hash_state(&self, hasher: &mut impl Hasher) {
         for (node, number) in &self.replica_nodes.numbers {
             let replica_node = self.replica_nodes.get(*number);
@@ -414,7 +413,7 @@ impl Directory {
             return Some(outcome::superseded(progress.incarnation));
         }
 
-        // A node repeats a report whose answer it has not received (INV-IDEMPOTENT).
+        // A node repeats a report whose response it has not received (INV-IDEMPOTENT).
         let is_new_incarnation = progress.is_new_incarnation(incarnation);
         let is_repeated = !is_new_incarnation && report.sequence < progress.next_sequence;
         planted_bug!(DuplicateReportApplied => let is_repeated = false);
@@ -443,9 +442,9 @@ impl Directory {
         None
     }
 
-    /// Applies the changes of the node with this `number` in their order, and ends the claims on the blocks that it has
-    /// added. While the node has `blocks_max` listed blocks, further new blocks are skipped. Returns how many blocks were
-    /// new for the node, and how many were skipped.
+    /// Applies the changes from the node with this `number` in order, and ends the claims on the blocks that it has added.
+    /// While the node has `blocks_max` listed blocks, further new blocks are skipped. Returns how many blocks were new for
+    /// the node, and how many were skipped.
     fn apply_deltas(
         &mut self,
         number: u16,
@@ -553,7 +552,7 @@ impl Directory {
         }
     }
 
-    /// Drops the given tiers of a node's replicas, and updates the totals of the node.
+    /// Drops the given tiers from a node's replicas, and updates the node's totals.
     fn drop_replicas(&mut self, number: u16, replicas: &[SlotReplica]) {
         let replica_node = self.replica_nodes.get_mut(number);
         self.table.drop_replicas(number, replicas, |hash, change| replica_node.update_counts(hash, change));
@@ -568,7 +567,7 @@ impl Directory {
         self.drop_replicas(number, &replicas);
     }
 
-    /// Begins a snapshot of the current blocks. `number` must be new. An earlier snapshot that is unfinished cannot be
+    /// Starts a snapshot of the current blocks. `number` must be new. An earlier snapshot that is unfinished cannot be
     /// continued.
     pub(super) fn begin_snapshot(&mut self, number: u64) -> SnapshotCursor {
         self.table.blocks.begin_shadow_copy();
@@ -589,8 +588,8 @@ impl Directory {
         Ok(self.table.blocks.write_shadow_copy(slots_max, out))
     }
 
-    /// Ends a snapshot, whether it was written or not, unless another one was begun. Returns the preserved blocks,
-    /// because freeing them may take long.
+    /// Ends a snapshot, whether it was written or not, unless another one was started. Returns the preserved blocks, because
+    /// freeing them may take long.
     pub(super) fn end_snapshot(&mut self, cursor: &SnapshotCursor) -> Option<ShadowCopy> {
         if cursor.snapshot_number != self.snapshot_number {
             return None;
@@ -619,7 +618,7 @@ impl Directory {
         Ok(())
     }
 
-    /// The keys of all records except those of blocks.
+    /// The keys of all non-block records.
     pub(super) fn record_keys(&self) -> Vec<RecordKey> {
         let replica_nodes =
             (0..self.replica_nodes.by_number.len()).map(|number| RecordKey::ReplicaNode(number as u16));
@@ -661,8 +660,8 @@ pub(crate) fn tier_bit(tier: Tier) -> u8 {
     1 << tier_index(tier)
 }
 
-/// Returns the bits of the tiers on which a node has a block after `delta`, given the bits `before` it. A node that has
-/// reached its limit of blocks can add a tier to a listed block, but no new block.
+/// Returns the tier bits on which a node has a block after `delta`, given the bits `before` it. A node that has reached its
+/// block limit can add a tier to a listed block, but no new block.
 #[inline]
 fn tiers_after(before: u8, delta: &FingerprintDelta, is_at_limit: bool) -> u8 {
     if !delta.added {
@@ -674,7 +673,7 @@ fn tiers_after(before: u8, delta: &FingerprintDelta, is_at_limit: bool) -> u8 {
     before | tier_bit(delta.tier)
 }
 
-/// Whether the proposer of a claim has named the incarnation of this replica as dead.
+/// Whether a claim's proposer has listed this replica's incarnation as dead.
 fn is_named_dead(replica: &Replica, claim: &v1::ClaimPrefill) -> bool {
     claim
         .dead_nodes

@@ -1,4 +1,4 @@
-//! One node in a directory group: the progress of its reports, and the totals of its replicas.
+//! One node in a directory group: its report progress and replica totals.
 
 use hearth_proto::{Incarnation, NodeId, Tier};
 
@@ -35,7 +35,7 @@ pub(super) struct ReplicaNode {
 struct TierUsage {
     blocks: u64,
     bytes: u64,
-    /// For each range, the wrapping sum of the digests of its blocks. `None` before the first block.
+    /// For each range, the wrapping sum of its block digests. `None` before the first block.
     digests: Option<Box<[u64; RANGES]>>,
 }
 
@@ -98,7 +98,7 @@ impl ReplicaNode {
         self.tiers[tier_index(tier)].bytes
     }
 
-    /// Returns the sum of the digests of the node's blocks in a range, on the tier with this index.
+    /// Returns the sum of the node's block digests in a range, on the tier with this index.
     pub(super) fn digest(&self, tier: usize, range: usize) -> u64 {
         self.tiers[tier].digests.as_ref().map_or(0, |digests| digests[range])
     }
@@ -108,8 +108,8 @@ impl ReplicaNode {
         (0..TIER_COUNT).any(|tier| self.digest(tier, range) != 0)
     }
 
-    /// Updates the node's totals after its tiers of the block with this hash have changed: the number of its blocks, and
-    /// for each tier the blocks, the bytes and the sum of the digests in the block's range.
+    /// Updates the node's totals after its tiers for the block with this hash have changed: its block count, and for each
+    /// tier the blocks, the bytes and the digest sum in the block's range.
     #[inline]
     pub(super) fn update_counts(&mut self, hash: u64, change: TierChange) {
         if change.before == 0 && change.after != 0 {
@@ -179,7 +179,7 @@ impl ReplicaNode {
     }
 }
 
-/// The index of a tier, which is also the number of its bit.
+/// A tier's index, which is also its bit number.
 #[inline]
 pub(super) fn tier_index(tier: Tier) -> usize {
     tier as usize - 1

@@ -1,8 +1,7 @@
-//! Resync: compares the inventory of a node with its replicas in the directory, so that the node reports only the
-//! differences.
+//! Resync: compares a node's inventory with its replicas in the directory, so that the node reports only the differences.
 //!
-//! Both sides add up the digests of their blocks, for each range or for each of up to 256 parts of it. The more blocks
-//! there are, the more parts are compared. One block that differs therefore causes few others to be reported again.
+//! Both sides add up their block digests, for each range or for up to 256 parts per range. The more blocks there are, the
+//! more parts are compared. One block that differs therefore causes few others to be reported again.
 
 use std::ops::Range;
 
@@ -18,11 +17,11 @@ use crate::state::outcome::{self, refused};
 const PART_BLOCKS: u64 = 8;
 
 impl Directory {
-    /// Applies one step of a resync, in which a node sends digests of its blocks instead of reporting all of them again.
+    /// Applies one resync step, in which a node sends block digests instead of reporting all its blocks again.
     ///
-    /// The command covers consecutive hash ranges, each divided into parts. The directory drops the node's replicas in
-    /// the parts whose digests differ, and the outcome lists the parts that the node must report again. The first command
-    /// of a resync starts at range zero, and each further command continues where the previous one has ended.
+    /// The command covers consecutive hash ranges, each divided into parts. The directory drops the node's replicas in the
+    /// parts whose digests differ, and the outcome lists the parts that the node must report again. The first resync command
+    /// starts at range zero, and each further command continues where the previous one ended.
     pub(super) fn resync(&mut self, resync: &v1::ResyncNode) -> v1::Outcome {
         if let Err(refusal) = check_sequence(resync.node_id, resync.sequence) {
             return refusal;
@@ -43,7 +42,7 @@ impl Directory {
         let continues_resync = has_reported
             && resync.sequence == progress.next_sequence
             && reported.ranges.start == progress.synced_ranges;
-        // A command before this one is missing, so the node must begin the resync again.
+        // A command before this one is missing, so the node must restart the resync.
         if !(is_repeated || begins_resync || continues_resync) {
             return outcome::report_gap(0);
         }
@@ -51,7 +50,7 @@ impl Directory {
         let Some(number) = self.replica_nodes.number_or_add(node) else { return too_many_nodes() };
         let differences = self.compare(number, &reported);
         let requested_parts = reported.parts_to_request(&differences.tiers_by_part);
-        // A repeated command is answered, but changes nothing (INV-IDEMPOTENT).
+        // A repeated command gets a response, but changes nothing (INV-IDEMPOTENT).
         if is_repeated {
             let replica_count = self.replica_nodes.get(number).replica_count();
             return outcome::resynced(progress.next_sequence, requested_parts, replica_count);
@@ -111,8 +110,8 @@ impl Directory {
         self.drop_replicas(number, &replicas);
     }
 
-    /// Ends the claims on all blocks that a node has after its resync. Usually the report of a block ends its claim, but
-    /// the node does not report the blocks that the resync has confirmed.
+    /// Ends the claims on all blocks that a node has after its resync. Usually reporting a block ends its claim, but the node
+    /// does not report the blocks that the resync has confirmed.
     fn end_claims_on_blocks_of(&mut self, node: NodeId) {
         let claimed: Vec<BlockId> = self.expiring.claims().blocks().copied().collect();
         for id in &claimed {
@@ -123,15 +122,15 @@ impl Directory {
     }
 }
 
-/// The result of comparing the digests of a node with the directory.
+/// The result of comparing a node's digests with the directory.
 struct ResyncDifferences {
-    /// The bits of the tiers that differ, by the position of the part.
+    /// The bits for the tiers that differ, indexed by part position.
     tiers_by_part: Vec<u8>,
     /// The node's replicas in the ranges that differ, including those in equal parts.
     replicas: Vec<SlotReplica>,
 }
 
-/// Digests that a node has sent for some ranges. The *position* of a part counts from the first of these ranges.
+/// Digests that a node has sent for some ranges. A part's *position* counts from the first of these ranges.
 struct NodeDigests {
     ranges: Range<usize>,
     /// Parts of each range.
@@ -171,7 +170,7 @@ impl NodeDigests {
         self.digests[tier].get(position).copied().unwrap_or(0)
     }
 
-    /// The sum of the digests of all parts of a range, on the tier with this index.
+    /// The sum of a range's part digests, on the tier with this index.
     fn range_digest(&self, tier: usize, range: usize) -> u64 {
         let first_position = (range - self.ranges.start) * self.parts;
         let positions = first_position..first_position + self.parts;
@@ -183,7 +182,7 @@ impl NodeDigests {
         (range_of(hash) - self.ranges.start) * self.parts + part_of(hash, self.parts)
     }
 
-    /// Returns, for each range of the group, the bits of the tiers on which these digests differ from the directory's.
+    /// Returns, for each range in the group, the bits for the tiers on which these digests differ from the directory's.
     fn compare_ranges(&self, replica_node: &ReplicaNode) -> [u8; RANGES] {
         let mut tiers_by_range = [0; RANGES];
         for range in self.ranges.clone() {
@@ -193,7 +192,7 @@ impl NodeDigests {
         tiers_by_range
     }
 
-    /// Adds up the digests of replicas, by the position of their part and the index of their tier.
+    /// Adds up replica digests, by part position and tier index.
     fn sums_by_part(&self, replicas: &[SlotReplica]) -> Vec<[u64; TIER_COUNT]> {
         let mut sums_by_part = vec![[0_u64; TIER_COUNT]; self.ranges.len() * self.parts];
         for replica in replicas {
@@ -207,8 +206,8 @@ impl NodeDigests {
         sums_by_part
     }
 
-    /// Returns the parts that the node must report again, by the index of their tier. `differing_tiers_by_part` is
-    /// indexed from the first range of this command, but the result numbers the parts from the first range of the group.
+    /// Returns the parts that the node must report again, by tier index. `differing_tiers_by_part` is indexed from this
+    /// command's first range, but the result numbers the parts from the group's first range.
     fn parts_to_request(&self, differing_tiers_by_part: &[u8]) -> Vec<Vec<u32>> {
         let first_part = self.ranges.start * self.parts;
         let mut parts_by_tier = vec![Vec::new(); TIER_COUNT];
@@ -235,17 +234,17 @@ fn tiers_where(is_chosen: impl Fn(usize) -> bool) -> u8 {
     tiers
 }
 
-/// The part of its range to which a block with this hash belongs. The first byte of the hash determines the range, the
-/// second one the part.
+/// Returns the part, within its range, that a block with this hash belongs to. The hash's first byte selects the range, and
+/// its second byte selects the part.
 fn part_of(hash: u64, parts: usize) -> usize {
     let second_byte = (hash >> 48) as usize % InventoryDigests::PARTS_MAX;
     second_byte * parts / InventoryDigests::PARTS_MAX
 }
 
-/// Digests of a node's inventory, for each tier and each part of each range.
+/// A node's inventory digests, for each tier, range and part.
 #[derive(Clone, Debug)]
 pub(crate) struct InventoryDigests {
-    /// Parts of each range, a power of two.
+    /// Parts per range, a power of two.
     parts: usize,
     /// The digests of each tier; empty before the first block on that tier.
     tiers: [Vec<u64>; TIER_COUNT],
@@ -259,7 +258,7 @@ impl InventoryDigests {
     /// Largest number of parts in which a range can be compared.
     pub(crate) const PARTS_MAX: usize = 256;
 
-    /// Creates the digests of an empty inventory, with `parts` parts of each range. `parts` must be a power of two.
+    /// Creates the digests of an empty inventory, with `parts` parts per range. `parts` must be a power of two.
     pub(crate) fn new(parts: usize) -> Self {
         Self {
             parts: parts.clamp(1, Self::PARTS_MAX),
@@ -268,8 +267,8 @@ impl InventoryDigests {
         }
     }
 
-    /// Adds a block on a tier to the digest of its part. The caller must add each pair of block and tier only once,
-    /// because digests are sums.
+    /// Adds a block on a tier to its part's digest. The caller must add each pair of block and tier only once, because
+    /// digests are sums.
     pub(crate) fn add(&mut self, id: &BlockId, tier: Tier) {
         let block_digest = digest(hash(&Fingerprint::of(id)));
         let part = self.part_index(id) as usize;

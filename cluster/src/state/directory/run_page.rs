@@ -1,6 +1,6 @@
 //! The runs of 256 adjacent slots: a run-length encoding of everything about their blocks except the hashes.
 //!
-//! The *offset* of a slot counts from the beginning of its page. The *position* of a run counts the runs before it.
+//! A slot's *offset* counts from the start of its page. A run's *position* counts the runs before it.
 
 use std::ops::Range;
 
@@ -15,9 +15,9 @@ pub(super) const PAGE_SLOTS: usize = 256;
 #[derive(Clone, Debug)]
 #[repr(align(64))]
 pub(super) struct RunPage {
-    /// A bit for each slot with which a run begins.
+    /// One bit for each slot at which a run starts.
     starts: [u64; PAGE_SLOTS / 64],
-    /// For each word of `starts`, the number of runs that begin in the words before it.
+    /// For each word of `starts`, the number of runs that start in the words before it.
     ranks: [u8; PAGE_SLOTS / 64],
     runs: Vec<BlockRun>,
     /// Nodes that were added to the page's filter since it was computed.
@@ -43,7 +43,7 @@ impl RunPage {
         prefetch(self.run(offset));
     }
 
-    /// The offsets of all slots of the run to which a slot belongs.
+    /// The offsets of all slots in the run that contains a slot.
     #[inline]
     pub(super) fn extent(&self, offset: usize) -> Range<usize> {
         self.start(offset)..self.end(offset)
@@ -138,7 +138,7 @@ impl RunPage {
     }
 
     /// The index in `runs` of the run to which the slot at `offset` belongs. It is one less than the number of runs that
-    /// begin at or before that slot.
+    /// start at or before that slot.
     #[inline]
     fn position(&self, offset: usize) -> usize {
         let word = offset / 64;
@@ -147,13 +147,13 @@ impl RunPage {
         usize::from(self.ranks[word]) + starts_in_word - 1
     }
 
-    /// The offset at which the run of a slot begins.
+    /// The offset at which a slot's run starts.
     #[inline]
     fn start(&self, offset: usize) -> usize {
         let mut word = offset / 64;
         let up_to_slot = u64::MAX >> (63 - offset % 64);
         let mut starts = self.starts[word] & up_to_slot;
-        // The search ends, because the first slot of a page always begins a run.
+        // The search terminates, because a page's first slot always starts a run.
         while starts == 0 {
             word -= 1;
             starts = self.starts[word];
@@ -171,18 +171,18 @@ impl RunPage {
             word += 1;
             starts = self.starts[word];
         }
-        // If no further run begins, the last word has 64 trailing zeros, which gives the end of the page.
+        // If no further run starts, the last word has 64 trailing zeros, which gives the end of the page.
         word * 64 + starts.trailing_zeros() as usize
     }
 
-    /// Whether a run begins with this slot.
+    /// Whether a run starts at this slot.
     #[inline]
     fn is_start(&self, offset: usize) -> bool {
         self.starts[offset / 64] & (1 << (offset % 64)) != 0
     }
 
-    /// Sets or clears the bit which marks that a run begins at `offset`. Also updates `ranks`, the number of such bits
-    /// before each word.
+    /// Sets or clears the bit that marks a run start at `offset`. Also updates `ranks`, the number of such bits before each
+    /// word.
     #[inline]
     fn set_start(&mut self, offset: usize, is_start: bool) {
         if self.is_start(offset) == is_start {

@@ -1,4 +1,4 @@
-//! Index of the blocks in one range of a directory group: a cuckoo hash table whose buckets are cache lines.
+//! Block index for one hash range in a directory group: a cuckoo hash table whose buckets are cache lines.
 //!
 //! An entry is a slot and eight bits of the block's hash, the tag. It is in one of two buckets, and the tag leads from
 //! either bucket to the other one. The table is between 76% and 95% full while it grows. To grow, it reads the hashes
@@ -10,7 +10,7 @@ use hearth_proto::prefetch;
 
 use super::block_array::BlockArray;
 
-/// Average size of an entry, including the free entries of a table.
+/// Average entry size, including a table's free entries.
 pub(super) const ENTRY_TENTHS_OF_BYTES: usize = 54;
 /// Percentage of used entries at which the table grows.
 const LOAD_MAX_PERCENT: usize = 95;
@@ -18,14 +18,14 @@ const LOAD_MAX_PERCENT: usize = 95;
 const MOVES_MAX: usize = 64;
 /// Distance, in entries, at which hashes are prefetched while the table grows.
 const PREFETCH_ENTRIES: usize = 32;
-/// Offset of the number of entries in a bucket. The tags are before it, and the slots after it.
+/// Offset of the entry count in a bucket. The tags are before it, and the slots after it.
 const LEN_OFFSET: usize = 14;
-/// Bits of a slot while the array is small enough. A bucket then has 14 entries instead of 12.
+/// Bits per slot while the array is small enough. A bucket then has 14 entries instead of 12.
 const NARROW_SLOT_BITS: usize = 28;
 /// Bits of a slot in a larger array.
 const WIDE_SLOT_BITS: usize = 32;
-/// Size of the array from which a growth of the table widens the slots: two thirds of what narrow slots can address.
-/// Slots become wider ahead of need, so that this is part of a regular growth.
+/// Array size from which growing the table widens the slots: two thirds of what narrow slots can address. Slots are widened
+/// before they must be, so that widening happens during regular growth.
 const WIDEN_AT_SLOTS: usize = (2 << NARROW_SLOT_BITS) / 3;
 
 /// The hash table.
@@ -61,8 +61,8 @@ struct EntryLocation {
 }
 
 impl SlotIndex {
-    /// Creates the empty index of a hash range. Each range grows at different sizes, so that the indexes do not all grow
-    /// at once.
+    /// Creates the empty index for a hash range. Each range grows at different sizes, so that the indexes do not all grow at
+    /// the same time.
     pub(super) fn new(range: u8) -> Self {
         // The first size is 1 to 1.25 buckets, in 256ths. That spreads the ranges over one growth step, which is a
         // quarter.
@@ -81,8 +81,8 @@ impl SlotIndex {
         }
     }
 
-    /// Returns the first slot whose entry has the tag of this hash, and which `is_wanted` accepts. A tag is only eight
-    /// bits of the hash, so `is_wanted` must compare the block in the slot if the caller needs an exact match.
+    /// Returns the first slot whose entry has this hash's tag, and which `is_wanted` accepts. A tag is only eight bits of the
+    /// hash, so `is_wanted` must compare the block in the slot if the caller needs an exact match.
     #[inline]
     pub(super) fn find(&self, hash: u64, is_wanted: impl Fn(u32) -> bool) -> Option<u32> {
         if let Some(location) = self.find_in_buckets(hash, &is_wanted) {
@@ -152,9 +152,9 @@ impl SlotIndex {
         None
     }
 
-    /// Stores the entry of a block in the emptier of its two buckets. If both are full, the entry displaces another one,
-    /// which moves to its own alternative bucket, and so on. After [`MOVES_MAX`] moves, the last displaced entry goes to
-    /// the overflow list.
+    /// Stores a block's entry in the emptier of its two buckets. If both are full, the entry displaces another one, which
+    /// moves to its own alternative bucket, and so on. After [`MOVES_MAX`] moves, the last displaced entry goes to the
+    /// overflow list.
     #[inline]
     fn place(&mut self, hash: u64, slot: u32) {
         let capacity = self.bucket_capacity();
@@ -235,9 +235,8 @@ impl SlotIndex {
         [first, self.other_bucket(first, tag_of(hash))]
     }
 
-    /// Returns the alternative bucket of an entry that is in `bucket`. The numbers of an entry's two buckets add up to a
-    /// hash of its tag, modulo the number of buckets. The function therefore leads from either bucket to the other,
-    /// without reading the block.
+    /// Returns the alternative bucket for an entry that is in `bucket`. An entry's two bucket numbers add up to a hash of its
+    /// tag, modulo the bucket count. The function therefore leads from either bucket to the other, without reading the block.
     #[inline]
     fn other_bucket(&self, bucket: usize, tag: u8) -> usize {
         let spread_tag = (u32::from(tag) + 1).wrapping_mul(0x9e37_79b9);
@@ -247,7 +246,7 @@ impl SlotIndex {
         sum + wrap_around - bucket
     }
 
-    /// Maps 32 random bits evenly to the number of a bucket, with a multiplication instead of a slower division.
+    /// Maps 32 random bits evenly to a bucket number, with a multiplication instead of a slower division.
     #[inline]
     fn scale(&self, bits: u32) -> usize {
         ((u64::from(bits) * self.buckets.len() as u64) >> 32) as usize
@@ -315,7 +314,7 @@ impl IndexBucket {
     }
 
     /// Locates the packed slot of the entry at `position`. Returns the byte offset of an 8-byte word in the bucket that
-    /// contains the whole slot, and the bit of that word at which the slot begins.
+    /// contains the whole slot, and the bit of that word at which the slot starts.
     #[inline]
     fn slot_field(position: usize, slot_bits: usize) -> (usize, usize) {
         // The word must end within the bucket.
@@ -332,7 +331,7 @@ impl IndexBucket {
     }
 }
 
-/// Compares all eight bytes of a word with `byte` at once. Bit `n` of the result is set if byte `n` is equal.
+/// Compares all eight bytes of a word with `byte` in parallel. Bit `n` of the result is set if byte `n` is equal.
 #[inline]
 fn equal_bytes(word: u64, byte: u8) -> u32 {
     const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;

@@ -1,4 +1,4 @@
-//! Claims on missing blocks. One client computes the block, while all others wait and load it.
+//! Claims on missing blocks. One client computes the block, while all others wait and then load it.
 
 use std::collections::hash_map::Entry;
 
@@ -33,7 +33,7 @@ pub(crate) struct Claim {
     pub(crate) expires_at_ms: u64,
 }
 
-/// Every claim of a group. None of them has expired.
+/// A group's claims. None of them has expired.
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
     by_block: BlockMap<Claim>,
@@ -41,7 +41,7 @@ pub(crate) struct Claims {
     by_fingerprint: FxHashMap<Fingerprint, SmallVec<[BlockId; 1]>>,
     expiry_queue: ExpiryQueue<BlockId>,
     counts: NamespaceCounts,
-    /// Blocks whose claims ended since the last call of `take_ended`.
+    /// Blocks whose claims ended since the last call to `take_ended`.
     ended_blocks: Vec<BlockId>,
 }
 

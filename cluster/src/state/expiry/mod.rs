@@ -1,8 +1,8 @@
 //! State that expires by replicated time: in a directory group, the claims. Pins belong to the control group
 //! and share [`ExpiryQueue`].
 //!
-//! The replicated time of a group is the latest stamp of the commands that it has applied, so all replicas expire the
-//! same entries at the same position of the log.
+//! A group's replicated time is the latest stamp of the commands that it has applied, so all replicas expire the same entries
+//! at the same log position.
 
 pub(super) mod claims;
 

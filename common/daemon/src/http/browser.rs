@@ -1,7 +1,7 @@
-//! Refuses requests that a web page makes a browser send.
+//! Rejects browser requests that a web page initiates.
 //!
-//! A browser on the host of a node, or in its network, reaches ports that the authors of web pages do not. A page can send
-//! requests there, and if its own name resolves to the address of the node (DNS rebinding), it can also read the answers.
+//! A browser on a node's host or network can reach ports that a page's author cannot. A page can send requests to those
+//! ports, and if its own name resolves to the node's address (DNS rebinding), it can also read the responses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,21 +27,21 @@ pub struct AllowedHosts {
 }
 
 impl AllowedHosts {
-    /// Accepts these names.
+    /// Creates an allowlist with these host names.
     pub fn new(names: impl IntoIterator<Item = String>) -> Self {
         let hosts = Self::default();
         hosts.set(names);
         hosts
     }
 
-    /// Accepts these names instead of the previous ones.
+    /// Replaces the allowed host names.
     pub fn set(&self, names: impl IntoIterator<Item = String>) {
         let names = names.into_iter().map(|name| name.to_ascii_lowercase()).collect();
         *self.names.write() = names;
     }
 
-    /// Whether a request with this host name is safe from DNS rebinding: the name is one of the configured ones, or it is
-    /// an IP address or a private name, which the author of a web page cannot register.
+    /// Whether a request with this host name is safe from DNS rebinding: the name is configured, or it is an IP address or a
+    /// private name, which a web page's author cannot register.
     fn accepts(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.').to_ascii_lowercase();
         let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
@@ -117,7 +117,7 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
-/// Middleware that refuses requests of web pages.
+/// Middleware that refuses requests from web pages.
 pub async fn refuse_web_pages(State(hosts): State<AllowedHosts>, request: Request, next: Next) -> Response {
     match hosts.refusal(&request) {
         None => next.run(request).await,

@@ -1,6 +1,6 @@
 //! Limits for gRPC requests, checked before they are decoded (INV-BOUND).
 //!
-//! An empty element of a list has two bytes, but needs up to 60 times that when it is decoded. The length of a message
+//! An empty list element takes two bytes on the wire, but needs up to 60 times that when it is decoded. A message's length
 //! therefore does not bound its memory and CPU time, and its fields are counted too.
 //!
 //! *Source*: <https://protobuf.dev/programming-guides/encoding/>.
@@ -11,9 +11,9 @@ use hearth_proto::limits::{
 };
 use tonic::Status;
 
-/// Default size limit of a request. It allows the keys of a chain of maximum length.
+/// Default request size limit. It fits the keys for a maximum-length chain.
 const KEYS_BYTES_MAX: usize = 64 * CHAIN_BLOCKS_MAX;
-/// Fields of a message, without those of nested messages. A packed list is one field.
+/// Maximum number of fields in a message, excluding nested messages' fields. A packed list counts as one field.
 const OUTER_FIELDS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
 /// Fields of a message, with nested ones.
 const FIELDS_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
@@ -22,7 +22,7 @@ const NODE_FIELDS_FACTOR: usize = 4;
 /// Longest request of a node, except those that carry log entries or an HTTP request as bytes.
 const NODE_BYTES_MAX: usize = 8 << 20;
 
-/// The wire types of proto3. They are the three lowest bits of a field's key, and the higher bits are its number.
+/// The proto3 wire types. A field key holds the wire type in its three lowest bits, and the field number in the higher bits.
 const WIRE_TYPE_BITS: u32 = 3;
 const WIRE_TYPE_MASK: u64 = (1 << WIRE_TYPE_BITS) - 1;
 const WIRE_VARINT: u64 = 0;
@@ -53,7 +53,7 @@ struct FieldScan {
     /// The part of the current varint that has arrived, and its length.
     varint: u64,
     varint_bits: u32,
-    /// Number of fields so far, without and with those of nested messages.
+    /// Field counts so far, excluding and including nested messages.
     outer_fields: usize,
     fields: usize,
 }
@@ -99,9 +99,8 @@ impl MessageLimits {
         Ok(())
     }
 
-    /// Scans the next bytes of the current message without decoding them, and returns the number of fields that begin in
-    /// them. `data` may end anywhere, even within a number. Fails if the message has too many fields or is not valid
-    /// proto3.
+    /// Scans the next bytes of the current message without decoding them, and returns the number of fields that start in
+    /// them. `data` may end anywhere, even within a number. Fails if the message has too many fields or is not valid proto3.
     pub(super) fn read(&mut self, data: &[u8]) -> Result<usize, Status> {
         let scan = &mut self.scan;
         let data_start = scan.position;
@@ -126,7 +125,7 @@ impl MessageLimits {
 }
 
 impl FieldScan {
-    /// Counts the field that begins at the current position, after leaving the nested messages that have ended before it.
+    /// Counts the field that starts at the current position, after leaving the nested messages that have ended before it.
     /// Fails if the message has more fields than `factor` times [`OUTER_FIELDS_MAX`] or [`FIELDS_MAX`].
     fn begin_field(&mut self, factor: usize) -> Result<(), Status> {
         while self.nested.last().is_some_and(|message| message.end <= self.position) {
@@ -172,8 +171,8 @@ impl FieldScan {
         Ok(())
     }
 
-    /// Processes the varint that follows the `key` of a field, which is either the field's value or the length of its value.
-    /// `request_type` is the type of the outermost message.
+    /// Processes the varint that follows a field's `key`, which is either the field's value or the value's length.
+    /// `request_type` is the outermost message's type.
     fn process_varint_after_key(&mut self, key: u64, varint: u64, request_type: Option<MessageType>) {
         if key & WIRE_TYPE_MASK != WIRE_LENGTH_DELIMITED {
             // The varint was the whole value.

@@ -1,4 +1,4 @@
-//! Bodies whose memory counts for their connection.
+//! HTTP bodies whose memory is charged to their connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const REQUEST_BYTES: usize = 16 << 10;
 /// Factor by which the memory charged for a body exceeds its length, because decoded values are larger than their
 /// encoding.
 const BODY_FACTOR: usize = 4;
-/// Memory of a decoded field of a message, even if it is empty.
+/// Memory charged per decoded message field, even an empty one.
 const FIELD_BYTES: usize = 64;
 /// Bytes before each message of a gRPC call: a flag, and the length.
 const PREFIX_BYTES: usize = 5;
@@ -34,7 +34,7 @@ const STREAMING_CALLS: [&str; 3] = [
 /// How the application reads a body. The caller cannot choose this with a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyKind {
-    /// The application keeps the body until it has answered.
+    /// The application keeps the body until it has responded.
     Plain,
     /// The application limits the bodies that it has read, so the body counts only while it arrives.
     HandedOver,
@@ -45,13 +45,13 @@ pub(super) enum BodyKind {
 }
 
 impl BodyKind {
-    /// Returns the kind of the body of a gRPC call.
+    /// Returns the body kind for a gRPC call.
     pub(super) fn of_call(path: &str) -> Self {
         if STREAMING_CALLS.contains(&path) { Self::MessageStream } else { Self::Message }
     }
 }
 
-/// The memory of one request, which is charged to its connection until the last part of the answer is sent.
+/// One request's memory, which is charged to its connection until the last response chunk is sent.
 pub(super) struct RequestMemory {
     slot: Arc<ConnectionSlot>,
     _request: HeldBytes,
@@ -79,7 +79,7 @@ pub(super) struct MeteredBody<B> {
     /// The buffer of tonic, which grows when a message is announced and does not shrink.
     buffer: HeldBytes,
     buffer_bytes: usize,
-    /// The timer of [`STALL_TIMEOUT`]. It runs while the application waits for the rest of a body or of a message.
+    /// The [`STALL_TIMEOUT`] timer. It runs while the application waits for the rest of a body or message.
     stall: Option<Pin<Box<Sleep>>>,
 }
 
@@ -134,8 +134,8 @@ impl<B> MeteredBody<B> {
     }
 
     /// Runs the stall timer while the body has no data, and returns an error once the peer has sent nothing for
-    /// [`STALL_TIMEOUT`]. A stream may pause between two messages without a limit, and the charge for its previous
-    /// message then ends.
+    /// [`STALL_TIMEOUT`]. A stream may pause indefinitely between messages, and the charge for its previous message is then
+    /// released.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<BoxError> {
         let is_between_messages = self.kind == BodyKind::MessageStream && !self.message.is_incomplete();
         if is_between_messages {
@@ -160,11 +160,10 @@ impl<B> Drop for MeteredBody<B> {
 }
 
 impl MessageMeter {
-    /// Follows the boundaries of the gRPC messages through the next part of the body. Fails if a message exceeds the
-    /// limits.
+    /// Tracks gRPC message boundaries through the next body chunk. Fails if a message exceeds the limits.
     ///
-    /// If messages begin in this part, returns the length of the last one, because tonic reserves memory for a whole
-    /// message when it begins.
+    /// If messages start in this chunk, returns the last one's length, because tonic reserves memory for a whole message as
+    /// soon as it starts.
     fn read_part(&mut self, mut data: &[u8]) -> Result<Option<usize>, Status> {
         let mut announced_bytes = None;
         while !data.is_empty() {
@@ -184,8 +183,8 @@ impl MessageMeter {
         Ok(announced_bytes)
     }
 
-    /// Collects from the front of `data` the missing bytes of the next message's prefix (a flag and the length), and
-    /// returns the rest of `data`.
+    /// Consumes the missing bytes of the next message's prefix (a flag and the length) from the front of `data`, and returns
+    /// the remainder.
     fn read_prefix<'a>(&mut self, data: &'a [u8]) -> &'a [u8] {
         let missing_bytes = PREFIX_BYTES - self.prefix.len();
         let (part, rest) = data.split_at(missing_bytes.min(data.len()));
@@ -207,7 +206,7 @@ impl MessageMeter {
     }
 
     /// Consumes the bytes at the front of `data` that belong to the current message, counts their fields, and returns the
-    /// rest of `data`. Fails if the message has too many fields or is invalid.
+    /// remainder. Fails if the message has too many fields or is invalid.
     fn read_message<'a>(&mut self, data: &'a [u8]) -> Result<&'a [u8], Status> {
         let (part, rest) = data.split_at(self.missing_bytes.min(data.len()));
         if let Some(limits) = &mut self.limits {
@@ -247,7 +246,7 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Mete
 
         if let Some(data) = frame.data_ref() {
             this.charge(data)?;
-            // tonic must not reserve memory for messages of a connection that ends.
+            // tonic must not reserve memory for messages on a closing connection.
             if this.memory.slot.is_evicted() {
                 return Poll::Ready(Some(Err("the requests of this peer need too much memory".into())));
             }
@@ -264,16 +263,16 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Mete
     }
 }
 
-/// The body of an answer, which occupies memory until the peer has read it.
+/// A response body, which occupies memory until the peer has read it.
 pub(super) struct HeldBody {
     inner: Body,
     memory: Arc<RequestMemory>,
-    /// An answer of known length is in memory before hyper reads it.
+    /// A response with a known length is in memory before hyper reads it.
     unread: HeldBytes,
 }
 
-/// A part of an answer. Each part is charged to the connection separately, because hyper drops the body while the part
-/// still waits for the peer.
+/// A response chunk. Each chunk is charged to the connection separately, because hyper drops the body while the chunk is
+/// still waiting for the peer.
 struct HeldChunk {
     data: Bytes,
     _held: HeldBytes,
@@ -281,22 +280,22 @@ struct HeldChunk {
 }
 
 impl HeldBody {
-    /// Wraps the body of an answer, so that its bytes count for the connection until the peer has read them. An answer of
-    /// known length is charged in full at once, and the charge for the request's body ends.
+    /// Wraps a response body, so that its bytes are charged to the connection until the peer has read them. A response with a
+    /// known length is charged in full immediately, and the request body's charge is released.
     pub(super) fn new(inner: Body, memory: Arc<RequestMemory>) -> Self {
         let exact_bytes = inner.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
         if exact_bytes.is_some() {
-            // The answer is complete, so the application has dropped the request. A streamed one may still use it.
+            // The response is complete, so the application has dropped the request. A streamed response may still use it.
             memory.body().clear();
         }
         let unread = memory.slot.hold(exact_bytes.unwrap_or(0));
         Self { inner, memory, unread }
     }
 
-    /// Returns a part of the answer as bytes that count for the connection until they are dropped.
+    /// Returns a response chunk as bytes that are charged to the connection until they are dropped.
     fn hold(&mut self, data: Bytes) -> Bytes {
         self.memory.slot.record_activity();
-        // From now on the parts are charged one by one, so the charge for the whole answer ends.
+        // From here on each chunk is charged separately, so the charge for the whole response is released.
         self.unread.clear();
         let held = self.memory.slot.hold(data.len());
         Bytes::from_owner(HeldChunk { data, _held: held, _request: Arc::clone(&self.memory) })

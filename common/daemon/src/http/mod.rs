@@ -1,5 +1,5 @@
-//! The server for HTTP and gRPC, with its limits for connections, memory and time, and the refusal of requests that web
-//! pages send. The application checks permissions.
+//! The HTTP and gRPC server. It limits connections, memory and time, and rejects requests from web pages. The application
+//! checks permissions.
 
 mod browser;
 mod message_limits;

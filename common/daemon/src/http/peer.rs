@@ -1,11 +1,11 @@
-//! The identity of a caller, as far as its connection reveals it.
+//! A caller's identity, as far as its connection reveals it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hearth_tls::{CertificateRole, PeerCertificate};
 
-/// The peer of a connection. It is an extension of each request.
+/// A connection's peer. It is attached to each request as an extension.
 #[derive(Debug, Clone)]
 pub struct HttpPeer {
     /// The address from which the peer has connected.

@@ -34,10 +34,10 @@ use super::HttpPeer;
 use super::message_limits::MessageLimits;
 use super::metered_body::{BodyKind, HeldBody, MeteredBody, RequestMemory};
 
-/// Longest time for a TLS handshake, for the first request of a connection, and for the headers of each one. A peer that
-/// stalls there would otherwise keep its connection's slot (INV-BOUND).
+/// Timeout for a TLS handshake, for a connection's first request, and for each request's headers. A peer that stalls there
+/// would otherwise keep its connection's slot (INV-BOUND).
 const HANDSHAKE_TIMEOUT: Duration = STALL_TIMEOUT;
-/// Time without a request after which a connection ends. It can be long, because new connections replace idle ones.
+/// Idle time after which a connection is closed. It can be long, because new connections replace idle ones.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval at which a connection checks its timeouts, and thus their precision.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ const _: () = assert!(
     "a connection with incomplete headers ends sooner than an idle one"
 );
 
-/// Longest headers of a request, and the buffer of an HTTP/1 connection.
+/// Maximum request header size, and the HTTP/1 connection buffer size.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Response bytes of a stream that wait for a peer to read them.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
@@ -107,7 +107,7 @@ pub struct HttpServer {
     pub protocol: ServedProtocol,
     /// Largest number of connections. Further ones replace idle ones.
     pub connections_max: usize,
-    /// Memory for requests that are not answered yet.
+    /// Memory budget for in-flight requests.
     pub request_bytes_max: usize,
     /// Whether the application limits the memory of the bodies that it has read. They then count only while they arrive.
     pub limits_read_bodies: bool,
@@ -125,29 +125,29 @@ pub enum ServedProtocol {
     },
 }
 
-/// Progress of the headers of a connection's next request.
+/// Progress in receiving the next request's headers on a connection.
 #[derive(Debug, Clone, Copy)]
 enum NextHeaders {
     /// No byte of them has arrived.
     Absent,
     /// The headers have been incomplete since this time.
     Begun(Instant),
-    /// The connection uses HTTP/2. Its headers need no timeout, because a peer that stalls within them cannot answer
-    /// the keep-alive pings.
+    /// The connection uses HTTP/2. Its headers need no timeout, because a peer that stalls within them cannot acknowledge the
+    /// keep-alive pings.
     Multiplexed,
 }
 
 impl NextHeaders {
-    /// Records that bytes have arrived while the connection has no open request. They begin the headers of the next
-    /// request, so the timeout for these headers starts unless it runs already.
+    /// Records that bytes have arrived while the connection has no open request. They belong to the next request's headers,
+    /// so the header timeout starts unless it is already running.
     fn record_bytes(&mut self) {
         if matches!(self, Self::Absent) {
             *self = Self::Begun(Instant::now());
         }
     }
 
-    /// Records that the headers of a request are complete, which ends their timeout. After an HTTP/2 request, the
-    /// connection's headers have no timeout any more.
+    /// Records that a request's headers are complete, which cancels the header timeout. After an HTTP/2 request, the
+    /// connection no longer has a header timeout.
     fn record_request(&mut self, version: Version) {
         *self = if version == Version::HTTP_2 { Self::Multiplexed } else { Self::Absent };
     }
@@ -159,9 +159,9 @@ impl NextHeaders {
 }
 
 impl HttpServer {
-    /// Accepts connections and answers their requests with `app` until `stop` is cancelled. Then it accepts no further
-    /// requests, and returns when all open ones are answered. A connection for which no slot can be freed is closed at
-    /// once.
+    /// Accepts connections and serves their requests with `app` until `stop` is cancelled. Then it accepts no further
+    /// requests, and returns when all open ones have completed. A connection for which no slot can be freed is closed
+    /// immediately.
     ///
     /// *Cancel safety*: dropping the future closes the listener. Connections remain until their peers close them.
     pub async fn serve(self, listener: TcpListener, app: Router, stop: CancellationToken) {
@@ -169,7 +169,7 @@ impl HttpServer {
         let slots = ConnectionSlots::new(server.connections_max, server.request_bytes_max);
         let guard = AcceptGuard::essential(server.service);
         let connections = TaskTracker::new();
-        // Evicted connections need a moment to end, so there can be more tasks than slots.
+        // Evicted connections need a moment to close, so there can be more tasks than slots.
         let tasks_max = 2 * server.connections_max;
 
         loop {
@@ -205,7 +205,7 @@ impl HttpServer {
         app: Router,
         stop: CancellationToken,
     ) {
-        // Disables Nagle's algorithm. Otherwise each answer may wait 40 ms for the peer's delayed acknowledgement.
+        // Disables Nagle's algorithm. Otherwise each response may wait 40 ms for the peer's delayed acknowledgement.
         if stream.set_nodelay(true).is_err() {
             return;
         }
@@ -223,9 +223,9 @@ impl HttpServer {
         self.serve_stream(stream, peer, slot, app, stop).await;
     }
 
-    /// Runs the TLS handshake with the certificates of the cluster, and then serves the connection until it closes or the
-    /// peer's certificate is no longer valid. The peer's role decides how the connection counts against the limits: that
-    /// of a node is never evicted, and that of a tenant counts for the tenant instead of its address.
+    /// Runs the TLS handshake with the cluster's certificates, and then serves the connection until it closes or the peer's
+    /// certificate is no longer valid. The peer's role decides how the connection counts against the limits: a node's
+    /// connection is never evicted, and a tenant's is charged to the tenant instead of its address.
     async fn serve_cluster_tls(
         self: &Arc<Self>,
         tls: &Tls,
@@ -264,7 +264,7 @@ impl HttpServer {
         }
     }
 
-    /// Answers the requests of a connection until it closes, times out or is evicted, or until the server stops.
+    /// Serves a connection's requests until it closes, times out or is evicted, or until the server stops.
     async fn serve_stream(
         self: Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
@@ -274,10 +274,10 @@ impl HttpServer {
         stop: CancellationToken,
     ) {
         let slot = Arc::new(slot);
-        // The connection tracks the progress of headers itself, because the timeout of hyper cannot distinguish an idle
-        // connection from incomplete headers.
+        // The connection tracks header progress itself, because hyper's timeout cannot distinguish an idle connection from
+        // incomplete headers.
         let headers = Arc::new(Mutex::new(NextHeaders::Begun(Instant::now())));
-        // Bytes that arrive while no request is open begin the headers of the next request.
+        // Bytes that arrive while no request is open start the next request's headers.
         let stream = {
             let slot = Arc::clone(&slot);
             let headers = Arc::clone(&headers);
@@ -344,10 +344,10 @@ impl HttpServer {
             .http2()
             .timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            // A server waits a whole interval for the answer, which is longer than its callers wait.
+            // A server waits a whole interval for the ping response, which is longer than its callers wait.
             .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
             .max_concurrent_streams(limits.streams)
-            // A client may cancel all its calls at once.
+            // A client may cancel all its calls concurrently.
             .max_pending_accept_reset_streams(limits.streams as usize)
             .max_header_list_size(HEADER_BYTES_MAX)
             .max_frame_size(limits.frame_bytes)
@@ -388,9 +388,8 @@ impl HttpServer {
         request.map(|body| Body::new(MeteredBody::new(body, kind, limits, memory)))
     }
 
-    /// Returns the future that passes a request to the application and yields the response. The memory of the request and
-    /// of the response counts for the connection until the response is sent. Handlers find `peer` among the request's
-    /// extensions.
+    /// Returns the future that passes a request to the application and yields the response. Request and response memory is
+    /// charged to the connection until the response is sent. Handlers find `peer` among the request's extensions.
     fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -401,7 +400,7 @@ impl HttpServer {
         slot.record_activity();
         let is_anonymous = peer.is_anonymous();
         if !is_anonymous {
-            // The connection no longer counts as one of an anonymous peer.
+            // The connection no longer counts as anonymous.
             slot.confirm();
         }
         request.extensions_mut().insert(peer);
@@ -409,12 +408,12 @@ impl HttpServer {
         let request = self.meter_body(request, Arc::clone(&memory));
 
         async move {
-            // The requests of an anonymous peer begin one at a time, so that a flood delays mainly that peer. The future
-            // that is passed does nothing: the request only waits for its turn in the peer's queue.
+            // An anonymous peer's requests start one at a time, so that a flood mainly delays that peer. The future passed
+            // here does nothing: the request only waits to reach the front of the peer's queue.
             if is_anonymous {
                 slot.in_turns(std::future::ready(())).await;
             }
-            // The memory of an evicted connection no longer counts, so its requests must not allocate answers.
+            // An evicted connection's memory is no longer tracked, so its requests must not allocate responses.
             if slot.is_evicted() {
                 return Ok(StatusCode::SERVICE_UNAVAILABLE.into_response());
             }
@@ -427,8 +426,7 @@ impl HttpServer {
     }
 }
 
-/// Runs a TLS handshake. The handshakes of one peer advance one step at a time, so that a flood of them delays mainly
-/// that peer.
+/// Runs a TLS handshake. A peer's handshakes advance one step at a time, so that a flood mainly delays that peer.
 ///
 /// Returns `None` if the handshake takes too long, if the connection is evicted, or if the server stops.
 async fn await_handshake<T>(

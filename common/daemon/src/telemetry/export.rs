@@ -1,6 +1,6 @@
-//! Export of spans to an OpenTelemetry collector, with OTLP over HTTP.
+//! Exports spans to an OpenTelemetry collector, with OTLP over HTTP.
 //!
-//! The SDK reads the `OTEL_` variables, samples, and sends batches from a thread of its own. Its queue is bounded and drops
+//! The SDK reads the `OTEL_` variables, samples, and sends batches from a dedicated thread. Its queue is bounded and drops
 //! spans when it is full, so no request waits for the collector (INV-HARMLESS).
 
 use std::cell::Cell;
@@ -90,7 +90,7 @@ pub(super) fn is_failing() -> bool {
     HEALTH.lock().is_failing
 }
 
-/// Returns the trace that the headers of a request name. An invalid one counts as none, as W3C Trace Context requires.
+/// Returns the trace named in a request's headers. An invalid trace counts as none, as W3C Trace Context requires.
 pub fn trace_of(headers: &HeaderMap) -> Option<TraceParent> {
     let text = headers.get(TraceParent::HEADER)?.to_str().ok()?;
     text.parse().ok()
@@ -109,7 +109,7 @@ pub fn parent_context(trace: TraceParent) -> Context {
     Context::new().with_remote_span_context(parent)
 }
 
-/// Creates the span of a request that began at `started`, within the caller's `trace`. Returns `None` if spans are not
+/// Creates the span for a request that started at `started`, within the caller's `trace`. Returns `None` if spans are not
 /// exported or the request is not sampled. The span ends when it is dropped.
 pub fn server_span(name: &'static str, trace: TraceParent, started: Instant) -> Option<Span> {
     let tracer = tracer()?;

@@ -1,4 +1,4 @@
-//! The limit for repeated log events (INV-BOUND): a token bucket for each statement in the source code.
+//! Rate limit for repeated log events (INV-BOUND): one token bucket per log statement.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -10,7 +10,7 @@ use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata};
 
-/// The target of the events about commands that change a cluster. No level hides these events.
+/// The log target for commands that change a cluster. No log level hides these events.
 pub const COMMAND_TARGET: &str = "hearth::commands";
 /// The gateway's access log has one line for every request.
 const ACCESS_TARGET: &str = "hearth_gateway::access";

@@ -1,4 +1,4 @@
-//! The log of a process: its format, its level, and protection against text that callers send.
+//! Logging: format, level, and sanitizing text that callers send.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
@@ -15,7 +15,7 @@ use super::log_limit::{self, COMMAND_TARGET};
 
 /// Longest event in the log. It may contain text of a caller.
 const EVENT_BYTES_MAX: usize = 16 << 10;
-/// Characters that remain of each field of a JSON event that is too long.
+/// Characters kept per field when a JSON event is too long.
 const TRUNCATED_FIELD_CHARS: usize = 512;
 
 /// The filter of this process, once the log has started.
@@ -27,7 +27,7 @@ struct LogFilter {
     handle: reload::Handle<Targets, Registry>,
 }
 
-/// The format of the log.
+/// The log format.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     /// One line of text per event.
@@ -37,7 +37,7 @@ pub enum LogFormat {
     Json,
 }
 
-/// The events that are logged: a level, and other ones for some modules, as in `info,hearth_store=debug`.
+/// The log filter: a default level with optional per-module levels, as in `info,hearth_store=debug`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct LogLevel {
@@ -53,12 +53,12 @@ pub struct LogLevel {
 pub struct LogLevelError(String);
 
 impl LogLevel {
-    /// Returns the level of this process, if it logs.
+    /// Returns the process's log level, if logging is enabled.
     pub fn current() -> Option<Self> {
         FILTER.lock().as_ref().map(|filter| filter.level.clone())
     }
 
-    /// Makes this the level of the process, if it logs.
+    /// Makes this the process's log level, if logging is enabled.
     pub fn apply(&self) {
         let mut filter = FILTER.lock();
         let Some(filter) = filter.as_mut() else { return };
@@ -86,8 +86,8 @@ impl fmt::Display for LogLevel {
 impl FromStr for LogLevel {
     type Err = LogLevelError;
 
-    /// Parses a list such as `info,hearth_store=debug`. The parsers of `tracing_subscriber` are not used, because they
-    /// take a misspelled level for the name of a module, and then log nothing.
+    /// Parses a list such as `info,hearth_store=debug`. The `tracing_subscriber` parsers are not used, because they treat a
+    /// misspelled level as a module name, and then log nothing.
     fn from_str(text: &str) -> Result<Self, LogLevelError> {
         let mut default_level = LevelFilter::INFO;
         let mut module_levels = Vec::new();
@@ -110,7 +110,7 @@ impl FromStr for LogLevel {
     }
 }
 
-/// Parses the name of one level. The error quotes `part`, the element of the list that contains the name.
+/// Parses one level name. The error quotes `part`, the list element that contains the name.
 fn parse_level(name: &str, part: &str) -> Result<LevelFilter, LogLevelError> {
     match name.parse() {
         // The library accepts an empty name.
@@ -194,7 +194,7 @@ impl Write for LogWriter {
     }
 }
 
-/// Adds the field `suppressed` to an escaped line: before the line break of text, or as the first field of JSON.
+/// Adds the field `suppressed` to an escaped line: before the line break in text format, or as the first field in JSON.
 fn add_suppressed_field(line: &mut String, format: LogFormat, events: u64) {
     match format {
         LogFormat::Text => line.insert_str(line.len() - 1, &format!(" suppressed={events}")),
@@ -225,7 +225,7 @@ fn escape_event(event: &[u8], has_colors: bool) -> String {
     escaped + "\n"
 }
 
-/// Whether a text begins with a sequence that sets the color of a terminal: `ESC [`, numbers and semicolons, then `m`.
+/// Whether `text` starts with a terminal color sequence: `ESC [`, numbers and semicolons, then `m`.
 fn starts_with_color(text: &str) -> bool {
     let Some(parameters) = text.strip_prefix("\x1b[") else { return false };
     let command = parameters.trim_start_matches(|c: char| c.is_ascii_digit() || c == ';');

@@ -1,10 +1,10 @@
-//! The log of a process, and the export of its traces and metrics.
+//! Logging, and trace and metric export.
 //!
 //! | module | content |
 //! |---|---|
-//! | `logs` | format and level of the log |
-//! | `log_limit` | the limit for repeated events |
-//! | `metrics` | the exporter for Prometheus |
+//! | `logs` | log format and level |
+//! | `log_limit` | the rate limit for repeated events |
+//! | `metrics` | the Prometheus exporter |
 //! | `export` | spans for an OpenTelemetry collector |
 
 mod export;
@@ -28,7 +28,7 @@ pub use self::metrics::{GAUGE_IDLE_TIMEOUT, metrics_builder, without_names};
 /// Longest wait at exit for a collector whose last export has not failed. It is short, because it delays the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The log and the traces of this process. Dropping it sends the last spans.
+/// The process's logging and tracing. Dropping it flushes the remaining spans.
 #[must_use]
 pub struct Telemetry {
     /// `None` if no spans are sent.
@@ -36,7 +36,7 @@ pub struct Telemetry {
 }
 
 impl Telemetry {
-    /// Starts to log to stderr, and to send spans if the `OTEL_` variables name a collector. If they are invalid, the
+    /// Starts logging to stderr, and exporting spans if the `OTEL_` variables name a collector. If they are invalid, the
     /// process logs that and runs without traces.
     ///
     /// # Panics
@@ -64,8 +64,8 @@ impl Telemetry {
     }
 }
 
-/// Whether a `tracing` item is a span of the gateway, the only kind that is exported from `tracing`. A node creates the
-/// spans of its requests directly, with [`server_span`].
+/// Whether a `tracing` item is a gateway span, the only kind that is exported from `tracing`. A node creates its request
+/// spans directly, with [`server_span`].
 fn is_gateway_span(metadata: &tracing::Metadata<'_>) -> bool {
     metadata.is_span() && metadata.target().starts_with("hearth_gateway")
 }

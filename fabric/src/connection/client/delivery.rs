@@ -38,8 +38,8 @@ impl DeliveryBatch {
         self.payload_bytes >= DELIVERY_BATCH_BYTES
     }
 
-    /// Delays the return of a lease of `len` bytes to the node, so that several leases share one frame. Call this before
-    /// the lease is dropped.
+    /// Delays returning a `len`-byte lease to the node, so that several leases share one frame. Call this before the lease is
+    /// dropped.
     pub(super) fn hold_lease(&mut self, state: &SharedState, len: usize) {
         if self.leased_bytes == 0 {
             state.returns.hold();
@@ -85,8 +85,8 @@ impl DeliveryBatch {
     }
 }
 
-/// Completes a block with `copy`, which fills its buffer and returns the checksum, or `None` if no caller awaits it. A long
-/// block is copied in a task of its own, which ends with that copy.
+/// Completes a block with `copy`, which fills its buffer and returns the checksum, or `None` if no caller awaits it. A large
+/// block is copied in a separate task, which exits after the copy.
 pub(super) fn deliver_to_host(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,
@@ -106,11 +106,10 @@ pub(super) fn deliver_to_host(
     }
 }
 
-/// Queues the copy of an arrived block into the GPU memory `target`, and returns without waiting. A thread of the GPU
-/// later completes the block with the checksum that the kernel has computed. If the get has ended already, the block is
-/// dropped.
+/// Queues a received block for copying into the GPU memory `target`, and returns without waiting. The GPU's host thread later
+/// completes the block with the checksum that the kernel has computed. If the get has already finished, the block is dropped.
 ///
-/// `path` is how the block has arrived. It is recorded for the statistics and the health of the GPU's paths.
+/// `path` is how the block arrived. It is recorded for statistics and GPU path health.
 pub(super) fn deliver_to_gpu(
     state: &Arc<SharedState>,
     mut incoming: IncomingBlock,
@@ -123,8 +122,8 @@ pub(super) fn deliver_to_gpu(
     let origin = BlockOrigin { crc32: incoming.crc32(), path, paths: Arc::clone(target.gpu().paths()) };
     let callback_state = Arc::clone(state);
 
-    // The lock is held from the check until the block is queued, so the get cannot end in between. The GPU places blocks
-    // in the order of its queue, so this block cannot overwrite that of a later get into the same memory (INV-FENCE).
+    // The lock is held from the check until the block is queued, so the get cannot finish in between. The GPU places blocks
+    // in queue order, so this block cannot overwrite a later get's block in the same memory (INV-FENCE).
     let session = state.session();
     if !session.is_wanted(&incoming) {
         return;

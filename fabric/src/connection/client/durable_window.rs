@@ -1,8 +1,8 @@
-//! Flow control for durable puts, which wait for the node's disk in the client.
+//! Flow control for durable puts, which queue in the client while the node's disk is busy.
 //!
-//! A node cannot wait for its disk with a payload that it has no memory for, because that would delay the gets behind
-//! the payload. It answers `Overloaded` instead, and the client sends the block again until the deadline of the put. A
-//! window limits the blocks in flight to the number that the node accepts, so that few are sent twice.
+//! A node cannot wait for its disk with a payload that it has no memory for, because that would delay the gets behind the
+//! payload. It responds with `Overloaded` instead, and the client resends the block until the put's deadline. A window limits
+//! the blocks in flight to the number that the node accepts, so that few are sent twice.
 //!
 //! *Source*: additive increase as in TCP's congestion avoidance, RFC 5681, section 3.1.
 
@@ -22,9 +22,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The durable puts of one connection. Pure: time is passed in.
 pub(super) struct DurableWindow {
-    /// Puts with blocks to send. They take turns, and refused blocks are first.
+    /// Puts with blocks to send. They are served round-robin, with refused blocks first.
     waiting: VecDeque<PutJob>,
-    /// Blocks without an answer, kept to be sent again. `None` if the caller has cancelled the put.
+    /// Blocks awaiting a response, kept for resending. `None` if the caller has cancelled the put.
     in_flight: HashMap<PutBlockId, Option<OutgoingBlock>>,
     /// The size of the window, in blocks.
     in_flight_max: usize,
@@ -33,7 +33,7 @@ pub(super) struct DurableWindow {
     /// Length of the next pause.
     pause: Duration,
     paused_until: Option<Instant>,
-    /// When the node last answered `Overloaded`.
+    /// When the node last responded with `Overloaded`.
     pub(super) deferred_at: Option<Instant>,
 }
 
@@ -86,16 +86,16 @@ impl DurableWindow {
         None
     }
 
-    /// Whether a block of a durable put was sent and is not answered yet.
+    /// Whether any durable put block is still awaiting its response.
     pub(super) fn awaits_answers(&self) -> bool {
         !self.in_flight.is_empty()
     }
 
-    /// Records the node's answer for one block of a put, and adapts the size of the window. Answers for blocks that were
-    /// not sent through the window are ignored.
+    /// Records the node's response for one block in a put, and adjusts the window size. Responses for blocks that were not
+    /// sent through the window are ignored.
     ///
-    /// Returns true if the node had no memory and the block was queued to be sent again. The answer is then not final,
-    /// and must not be passed to the caller of the put.
+    /// Returns true if the node had no memory and the block was queued for resending. The response is then not final, and
+    /// must not be passed to the put's caller.
     pub(super) fn record_answer(
         &mut self,
         request_id: u64,
@@ -118,8 +118,8 @@ impl DurableWindow {
         true
     }
 
-    /// Drops all payloads of a cancelled put, so that none is sent or sent again. Its blocks in flight count against the
-    /// window until the node answers, because they occupy the node's memory.
+    /// Drops a cancelled put's payloads, so that none is sent or resent. Its blocks in flight count against the window until
+    /// the node responds, because they occupy the node's memory.
     pub(super) fn cancel(&mut self, request_id: u64) {
         self.waiting.retain(|job| job.request_id != request_id);
         for (id, block) in &mut self.in_flight {
@@ -129,8 +129,8 @@ impl DurableWindow {
         }
     }
 
-    /// Adapts the window to an answer other than `Overloaded`. The pause ends, and the window grows by one block after as
-    /// many such answers as it has blocks. When no durable put is left, the window returns to its initial size.
+    /// Adjusts the window after a response other than `Overloaded`. The pause ends, and the window grows by one block for
+    /// each full window of such responses. When no durable put is left, the window returns to its initial size.
     fn grow(&mut self) {
         self.pause = PAUSE_MIN;
         self.paused_until = None;
@@ -146,8 +146,8 @@ impl DurableWindow {
         }
     }
 
-    /// Adapts the window to the answer `Overloaded`: the window shrinks to the blocks that are still in flight. If there
-    /// are none, no answer will show when the node has memory again, so the next attempt follows a pause, which doubles
+    /// Adjusts the window after an `Overloaded` response: the window shrinks to the blocks that are still in flight. If there
+    /// are none, no response will show when the node has memory again, so the next attempt follows a pause, which doubles
     /// each time.
     fn shrink(&mut self, now: Instant) {
         self.in_flight_max = self.in_flight.len().max(1);

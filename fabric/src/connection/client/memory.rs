@@ -1,4 +1,4 @@
-//! The memory that the connections of one client share, and its registration with GPUs and RDMA devices.
+//! The memory that a client's connections share, and its registration with GPUs and RDMA devices.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -15,11 +15,11 @@ use crate::rdma::RegisteredDevice;
 use crate::shm::{ArenaMappings, StagingBuf, StagingMemory};
 use crate::topology::Locality;
 
-/// Memory through which the blocks of one client pass. Clones share it.
+/// Memory through which a client's blocks pass. Clones share it.
 ///
-/// It has staging memory, which is allocated when it is first used. That memory and the rings of
-/// [attached](TransferMemory::attach) GPUs are registered with each device once, and never for a single block. The arenas of
-/// nodes on this host are mapped, and registered with no device (docs/internals/fabric.md).
+/// It has staging memory, which is allocated on first use. That memory and the rings of [attached](TransferMemory::attach)
+/// GPUs are registered with each device once, and never for a single block. Local nodes' arenas are mapped, but not
+/// registered with any device (docs/internals/fabric.md).
 ///
 /// A forked process has none of this memory. It may drop the buffers that it has inherited, but must not access them.
 #[derive(Clone)]
@@ -43,15 +43,15 @@ struct SharedMemory {
 }
 
 impl TransferMemory {
-    /// Creates the transfer memory of a client. Its staging memory has `staging_bytes`, but at least 128 MiB and at most
-    /// 4 GiB, and is allocated when it is first used.
+    /// Creates a client's transfer memory. The staging memory size is `staging_bytes`, clamped to between 128 MiB and 4 GiB.
+    /// It is allocated on first use.
     pub fn new(staging_bytes: usize) -> Self {
         let staging_bytes = staging_bytes.clamp(STAGING_BYTES, STAGING_BYTES_MAX);
         Self::with_sizes(staging_bytes.next_multiple_of(SECTOR_BYTES), None)
     }
 
-    /// Creates the memory of a node's RDMA connections to other nodes, which read copies from its arena. It has no staging
-    /// memory. The arena must stay mapped at these addresses as long as the connections are used.
+    /// Creates the transfer memory for a node's RDMA connections to other nodes, which read copies from its arena. It has no
+    /// staging memory. The arena must stay mapped at these addresses as long as the connections are used.
     pub fn of_arena(addresses: Range<usize>) -> Self {
         Self::with_sizes(0, Some(addresses))
     }
@@ -69,12 +69,12 @@ impl TransferMemory {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Returns the size of the staging memory in bytes.
+    /// Returns the staging memory size in bytes.
     pub fn staging_bytes(&self) -> usize {
         self.shared.staging_bytes
     }
 
-    /// Returns the bytes of the staging memory that are free.
+    /// Returns the free staging memory in bytes.
     pub fn free_staging_bytes(&self) -> usize {
         match &*self.shared.staging.lock() {
             Some(staging) => staging.pool().free_bytes(),
@@ -82,14 +82,14 @@ impl TransferMemory {
         }
     }
 
-    /// Allocates staging memory for the payload of a put, which a node then reads without a copy in this process. `None`
-    /// if too little is free. `Bytes::from_owner` converts the memory to a payload.
+    /// Allocates staging memory for a put's payload, which a node then reads without a copy in this process. `None` if too
+    /// little is free. `Bytes::from_owner` converts the memory to a payload.
     pub fn staging_buf(&self, len: usize) -> Option<StagingBuf> {
         self.staging().ok()?.try_allocate(len)
     }
 
-    /// Waits until the staging memory has space for one buffer of each length in `lens`, and allocates all of them at
-    /// once. Returns `None` if the staging memory is too small for them, or cannot be created.
+    /// Waits until the staging memory has space for one buffer per length in `lens`, and allocates them all together. Returns
+    /// `None` if the staging memory is too small for them, or cannot be created.
     ///
     /// *Cancel safety*: nothing is allocated before the future completes.
     pub async fn wait_for_staging_bufs(&self, lens: &[usize]) -> Option<Vec<StagingBuf>> {
@@ -97,12 +97,12 @@ impl TransferMemory {
     }
 
     /// Prepares transfers to and from a GPU: pins the staging memory, and registers the GPU's ring with the RDMA devices,
-    /// also with those of later connections.
+    /// including those that later connections use.
     ///
-    /// Call this before the engine serves. Pinning blocks this thread, and all calls of the driver in this process, for up to
-    /// 0.2 s for each GB of staging memory. Nothing is pinned later.
+    /// Call this before the engine starts serving. Pinning blocks this thread, and all driver calls in this process, for up
+    /// to 0.2 s per GB of staging memory. Nothing is pinned later.
     ///
-    /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see [`TransferMemory::check_pinned`].
+    /// Memory that the driver refuses to pin is still used, with a CPU copy: see [`TransferMemory::check_pinned`].
     pub fn attach(&self, gpu: &Gpu) {
         // This check spares callers the wait for a registration of another device.
         if self.shared.gpus.lock().contains(gpu) {
@@ -136,8 +136,8 @@ impl TransferMemory {
         }
     }
 
-    /// Registers the memory with the RDMA device that has a local address, ahead of the first connection through it. The
-    /// call blocks the thread, and needs a tokio runtime.
+    /// Registers the memory with the RDMA device that has a local address, before the first connection through it. The call
+    /// blocks the thread, and needs a tokio runtime.
     ///
     /// # Errors
     /// [`VerbsError`]: no device has the address, or it cannot register the memory.
@@ -146,7 +146,7 @@ impl TransferMemory {
         Ok(())
     }
 
-    /// Returns the locations of the attached GPUs, by which [`crate::RdmaDevices::routes`] selects devices.
+    /// Returns the attached GPUs' locations, which [`crate::RdmaDevices::routes`] uses to select devices.
     pub fn gpu_localities(&self) -> Vec<Locality> {
         self.shared.gpus.lock().iter().map(Gpu::locality).collect()
     }
@@ -213,7 +213,7 @@ impl TransferMemory {
         self.shared.gpus.lock().first().map(Gpu::locality)
     }
 
-    /// Returns the mappings of the arenas of nodes on this host.
+    /// Returns the arena mappings for nodes on this host.
     pub(super) fn arenas(&self) -> &ArenaMappings {
         &self.shared.arenas
     }
@@ -234,7 +234,7 @@ impl fmt::Debug for TransferMemory {
 impl Drop for SharedMemory {
     fn drop(&mut self) {
         if self.process_id != std::process::id() {
-            // A forked process shares the descriptors of the devices, and would end the registrations of its parent.
+            // A forked process shares the device descriptors, and would release its parent's registrations.
             std::mem::forget(std::mem::take(&mut self.devices));
         }
     }

@@ -1,4 +1,4 @@
-//! The client end of a connection, for all transports.
+//! The client side of a connection, for all transports.
 
 mod delivery;
 mod durable_window;
@@ -39,45 +39,44 @@ use put_job::PutJob;
 use state::{ClientCommand, SharedState};
 use tasks::{run_reader, run_writer};
 
-/// Commands that may wait for the writer task: a request and a cancel for each open request, one report of received
-/// bytes, and one return of leases.
+/// Commands that may wait for the writer task: a request and a cancel for each open request, one received-bytes report, and
+/// one lease return.
 const CLIENT_QUEUE_MAX: usize = 2 * CONNECTION_REQUESTS_MAX + 2;
 
-/// Initial capacity of the buffer for the frames of a get. It is large enough that a get of a few blocks does not
-/// reallocate it.
+/// Initial capacity for a get's frame buffer. It is large enough that a get for a few blocks does not reallocate.
 const GET_FRAMES_BYTES: usize = 256;
 
-/// Options of a new connection.
+/// Options for a new connection.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionOptions {
     /// The cluster that the node must belong to; `None` accepts any.
     pub cluster: Option<ClusterId>,
-    /// The certificates with which both ends authenticate, on every transport; `None` for a cluster without TLS.
+    /// The certificates with which both sides authenticate, on every transport; `None` for a cluster without TLS.
     pub tls: Option<Tls>,
     /// Timeouts for the peer, which apply in addition to the deadlines of requests.
     pub timeouts: ConnectionTimeouts,
     /// The memory that blocks pass through. All connections of a client should share it, so that it is registered once.
     pub memory: TransferMemory,
-    /// The class of the packets of an RDMA connection.
+    /// The packet class for an RDMA connection.
     pub rdma_class: RdmaClass,
     /// True for an RDMA connection that serves in place of shared memory. Its blocks count as
     /// [`crate::GpuPath::Loopback`], because they show nothing about the paths from other hosts.
     pub is_loopback: bool,
 }
 
-/// The client end of a connection to a node. Clones share the connection, which closes when the last clone and the last
-/// stream were dropped.
+/// The client side of a connection to a node. Clones share the connection, which closes when the last clone and the last
+/// stream are dropped.
 #[derive(Clone)]
 pub struct Connection {
     inner: Arc<ConnectionInner>,
-    /// The trace of the gets and puts of this clone.
+    /// The trace for this clone's gets and puts.
     trace: Option<TraceParent>,
 }
 
 /// How blocks are transferred between a client and a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum TransportKind {
-    /// Through memory that both ends share, because they are on one host.
+    /// Through memory that both sides share, because they are on one host.
     Shm,
     /// RDMA over a reliable connection between the client's device and the node's device.
     Rdma,
@@ -86,7 +85,7 @@ pub enum TransportKind {
 }
 
 impl TransportKind {
-    /// All kinds, in the order of preference.
+    /// All kinds, in preference order.
     pub const ALL: [Self; 3] = [Self::Shm, Self::Rdma, Self::Tcp];
 
     /// Returns the name for output and metric labels.
@@ -106,7 +105,7 @@ pub(crate) struct RawConnection<I, O> {
     /// The network address of the node, for the log.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) memory: PendingMemory,
-    /// Tasks that serve the two halves. They end after both halves were dropped.
+    /// Tasks that serve the two halves. They exit after both halves are dropped.
     pub(crate) tasks: TaskTracker,
 }
 
@@ -114,7 +113,7 @@ pub(crate) struct RawConnection<I, O> {
 pub(crate) enum PendingMemory {
     /// All blocks travel in the stream.
     None,
-    /// Both ends exchange descriptors of shared memory.
+    /// Both sides exchange shared memory descriptors.
     Shm(ShmRequest),
     /// The node's RDMA device accesses the memory that `device` has registered.
     Rdma { channel: Arc<RdmaChannel>, device: Arc<RegisteredDevice> },
@@ -127,7 +126,7 @@ struct ConnectionInner {
     ece_options: u32,
     state: Arc<SharedState>,
     peer: PeerInfo,
-    /// The frame version that both ends have agreed on.
+    /// The negotiated frame version.
     version: u16,
     tasks: TaskTracker,
 }
@@ -145,8 +144,8 @@ impl RequestTracker for ConnectionInner {
 }
 
 impl Connection {
-    /// Awaits `connecting`, which creates the byte stream of a transport, and performs the handshake on that stream. Both
-    /// steps together must end by `deadline`.
+    /// Awaits `connecting`, which creates a transport's byte stream, and performs the handshake on that stream. Both steps
+    /// together must complete by `deadline`.
     pub(crate) async fn open<I: ReadHalf, O: WriteHalf>(
         connecting: impl Future<Output = Result<RawConnection<I, O>, ConnectError>>,
         options: &ConnectionOptions,
@@ -162,7 +161,7 @@ impl Connection {
         }
     }
 
-    /// Performs the handshakes of TLS and of the frames on a new byte stream, and starts the reader task and the writer task.
+    /// Performs the TLS and frame protocol handshakes on a new byte stream, and starts the reader and writer tasks.
     async fn establish<I: ReadHalf, O: WriteHalf>(
         raw: RawConnection<I, O>,
         options: &ConnectionOptions,
@@ -210,7 +209,7 @@ impl Connection {
         let state = Arc::new(SharedState::new(commands, shm, exposed_memory, options.memory.clone()));
         tasks.spawn(run_reader(Arc::clone(&state), reader));
         tasks.spawn(run_writer(Arc::clone(&state), output, command_receiver, options.timeouts.stall));
-        // Only a closed tracker reports that its tasks have ended.
+        // Only a closed tracker reports that its tasks have finished.
         tasks.close();
 
         let inner = ConnectionInner {
@@ -225,8 +224,8 @@ impl Connection {
         Ok(Self { inner: Arc::new(inner), trace: None })
     }
 
-    /// Returns a handle of this connection that sends `trace` before each get and put, so that the node can record its
-    /// part of the trace. An invalid trace is ignored.
+    /// Returns a handle to this connection that sends `trace` before each get and put, so that the node can record its part
+    /// of the trace. An invalid trace is ignored.
     #[must_use]
     pub fn with_trace(&self, trace: Option<TraceParent>) -> Self {
         let trace = trace.filter(|trace| trace.is_valid());
@@ -244,7 +243,7 @@ impl Connection {
         Some(RequestTrace { parent, operation, block_count })
     }
 
-    /// Returns the newest frame version that both ends support. Frames of newer versions must not be sent (INV-WIRE).
+    /// Returns the newest frame version that both sides support. Frames from newer versions must not be sent (INV-WIRE).
     pub fn frame_version(&self) -> u16 {
         self.inner.version
     }
@@ -254,9 +253,9 @@ impl Connection {
         self.inner.transport_kind
     }
 
-    /// Whether the node has answered a block of a durable put with `Overloaded` at or after `since`, for lack of memory.
-    /// The connection hides that answer and sends the block again. A caller whose put has timed out uses this to
-    /// distinguish a slow disk from a node that does not answer.
+    /// Whether the node has deferred a durable put block with `Overloaded` at or after `since`, because it was out of memory.
+    /// The connection hides that response and resends the block. A caller whose put has timed out uses this to distinguish a
+    /// slow disk from an unresponsive node.
     pub fn has_deferred_put(&self, since: Instant) -> bool {
         self.inner.state.durable_window().deferred_at.is_some_and(|at| at >= since)
     }
@@ -266,13 +265,13 @@ impl Connection {
         self.inner.locality
     }
 
-    /// Returns the vendor's options, such as congestion control, on which the two RDMA devices have agreed by enhanced
-    /// connection establishment (ECE). Zero stands for none.
+    /// Returns the vendor options, such as congestion control, that the two RDMA devices negotiated through enhanced
+    /// connection establishment (ECE). Zero means none.
     pub fn ece_options(&self) -> u32 {
         self.inner.ece_options
     }
 
-    /// Whether the node's RDMA device can write into the ring of an attached GPU through this connection now.
+    /// Whether the node's RDMA device can write into an attached GPU's ring through this connection now.
     pub fn has_gpudirect(&self) -> bool {
         let Some(exposed_memory) = &self.inner.state.exposed_memory else { return false };
         self.memory().gpus().iter().any(|gpu| exposed_memory.has_ring_of(gpu))
@@ -283,18 +282,18 @@ impl Connection {
         &self.inner.state.memory
     }
 
-    /// Waits until the pages of a bounce buffer are allocated, and returns immediately if the connection has none. Until then,
-    /// blocks pass through the socket, so call this before measuring the rate of a new connection.
+    /// Waits until the bounce buffer's pages are allocated, and returns immediately if the connection has none. Until then,
+    /// blocks pass through the socket, so call this before measuring a new connection's throughput.
     pub async fn wait_for_shared_memory(&self) {
         if let Some(shm) = &self.inner.state.shm {
             shm.wait_for_pages().await;
         }
     }
 
-    /// Waits until registered memory is free for the blocks of a get over RDMA, and reserves that memory in the buffers
-    /// of `items`. On other transports, the call returns at once.
+    /// Waits until registered memory is free for an RDMA get's blocks, and reserves that memory in the `items` buffers. On
+    /// other transports, the call returns immediately.
     ///
-    /// Call this directly before [`Transport::get`] of this connection, with blocks within
+    /// Call this directly before [`Transport::get`] on this connection, with blocks within
     /// [`crate::BlockBuf::rdma_request_bytes_max`]. Without a reservation, the node sends a block as messages if no
     /// registered memory is free.
     ///
@@ -305,7 +304,7 @@ impl Connection {
         }
     }
 
-    /// Closes the connection for all its users, and returns when its tasks have ended. All open requests complete with
+    /// Closes the connection for all its users, and returns when its tasks have exited. All open requests complete with
     /// `Disconnected`.
     pub async fn close(&self) {
         self.inner.state.end(BlockStatus::Disconnected);
@@ -315,7 +314,7 @@ impl Connection {
     /// Passes `command`, which sends a request that the session has opened, to the writer task. Returns the handle that
     /// yields the request's outcomes from `answers`, and abandons the request at `deadline`.
     ///
-    /// The caller must not hold the session's lock, because a full queue ends the session.
+    /// The caller must not hold the session's lock, because a full queue closes the session.
     fn send_request(
         &self,
         request_id: u64,
@@ -379,7 +378,7 @@ async fn handshake(
     Ok(ack)
 }
 
-/// Verifies that the authenticated node is at the other end of the queue pair itself.
+/// Verifies that the queue pair's remote side is the authenticated node itself, not a relay.
 fn check_not_relayed(channel: &RdmaChannel, ack: &HelloAck) -> Result<(), ConnectError> {
     let own_ends = channel.pair().ends().ok_or(io::Error::from(io::ErrorKind::AddrNotAvailable))?;
     if ack.rdma_ends == Some(own_ends) {
@@ -407,7 +406,7 @@ fn explain_refusal(
     }
 }
 
-/// Creates the channel for the outcomes of a request. It has space for all of them, so that the session never waits.
+/// Creates the channel for a request's outcomes. It can hold them all, so that the session never waits.
 fn outcome_channel(outcome_count: usize) -> (mpsc::Sender<RequestOutcome>, mpsc::Receiver<RequestOutcome>) {
     // A channel cannot have a capacity of zero.
     mpsc::channel(outcome_count.max(1))

@@ -43,8 +43,8 @@ impl OutgoingBlock {
         PutBlockId { request_id: self.request_id, index: self.index }
     }
 
-    /// Returns the fields that describe this block in every kind of put frame. `crc32` is the checksum of the payload.
-    /// The deadline is stated as the time that remains at `now`.
+    /// Returns the fields that describe this block in every put frame kind. `crc32` is the payload checksum. The deadline is
+    /// stated as the time that remains at `now`.
     pub(super) fn put_head(&self, crc32: u32, now: Instant) -> PutBlock {
         PutBlock {
             index: self.index,

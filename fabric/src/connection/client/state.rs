@@ -1,4 +1,4 @@
-//! The state that callers share with the reader and the writer task of a client connection.
+//! The state that callers share with a client connection's reader and writer tasks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,9 +37,9 @@ pub(super) struct SharedState {
     session: Mutex<Session<mpsc::Sender<RequestOutcome>>>,
     pub(super) commands: mpsc::Sender<ClientCommand>,
     durable_window: Mutex<DurableWindow>,
-    /// Wakes the writer task after answers have changed `durable_window`.
+    /// Wakes the writer task after responses have changed `durable_window`.
     pub(super) durable_answered: Notify,
-    /// Cancelled to end both tasks.
+    /// Cancelled to stop both tasks.
     pub(super) ended: CancellationToken,
     /// Leases on the node's memory that callers have dropped.
     pub(super) returns: Arc<LeaseReturns>,
@@ -48,7 +48,7 @@ pub(super) struct SharedState {
     /// Memory of this process that the node's RDMA device may access.
     pub(super) exposed_memory: Option<ExposedMemory>,
     pub(super) memory: TransferMemory,
-    /// Payloads that the node may still read in this process's memory, until it has answered.
+    /// Payloads that the node may still read in this process's memory, until it has responded.
     offered: Mutex<HashMap<PutBlockId, Bytes>>,
 }
 
@@ -86,15 +86,15 @@ impl SharedState {
         self.durable_window.lock()
     }
 
-    /// Locks the payloads that the node reads from this process's memory. Each is kept there until the node has answered
+    /// Locks the payloads that the node reads from this process's memory. Each is kept there until the node has responded for
     /// its block.
     pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<PutBlockId, Bytes>> {
         self.offered.lock()
     }
 
-    /// Prepares the node's answers to a put for the session. The payloads of the answered blocks are released, because
-    /// the node no longer reads them. Answers for blocks that the window of durable puts will send again are removed from
-    /// `done`, because they are not final.
+    /// Prepares the node's put responses for the session. Payloads with a response are released, because the node no longer
+    /// reads them. Responses for blocks that the durable window will resend are removed from `done`, because they are not
+    /// final.
     pub(super) fn take_put_answers(&self, request_id: u64, done: &mut PutDone) {
         for entry in &done.entries {
             self.offered().remove(&PutBlockId { request_id, index: entry.index });
@@ -104,7 +104,7 @@ impl SharedState {
         if !window.awaits_answers() {
             return;
         }
-        // The final answers move to the front, in their order, and the rest is cut off.
+        // Final responses move to the front in order, and the rest is truncated.
         let now = Instant::now();
         let mut final_count = 0;
         for position in 0..done.entries.len() {
@@ -119,10 +119,11 @@ impl SharedState {
         self.durable_answered.notify_one();
     }
 
-    /// Ends the connection: all leases become invalid, all open requests complete with `status`, and both tasks are
+    /// Closes the connection: all leases become invalid, all open requests complete with `status`, and both tasks are
     /// notified to stop. The call does not wait for the tasks, and may be repeated.
     pub(super) fn end(&self, status: BlockStatus) {
-        // The leases end before the tasks close the socket, because the node then reuses their memory (INV-FENCE).
+        // The leases are invalidated before the tasks close the socket, because the node then reuses their memory
+        // (INV-FENCE).
         self.returns.close();
         *self.durable_window() = DurableWindow::default();
         self.session().end(status);
@@ -135,7 +136,7 @@ impl SharedState {
         }
     }
 
-    /// Queues a command for the writer task without waiting, and ends the connection if the queue is full. That happens
+    /// Queues a command for the writer task without waiting, and closes the connection if the queue is full. That happens
     /// only if the node has read nothing while hundreds of requests were sent.
     pub(super) fn send(&self, command: ClientCommand) {
         let is_queued = self.commands.try_send(command).is_ok();
@@ -145,8 +146,8 @@ impl SharedState {
     }
 }
 
-/// The channel has space for all outcomes of the request, so that it is never full. The caller may have dropped its
-/// end, and then needs no outcome.
+/// The channel can hold all the request's outcomes, so it is never full. The caller may have dropped its receiver, and then
+/// needs no outcome.
 impl OutcomeSink for mpsc::Sender<RequestOutcome> {
     fn deliver(&self, outcome: RequestOutcome) {
         let _caller_left = self.try_send(outcome);

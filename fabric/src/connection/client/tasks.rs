@@ -1,4 +1,4 @@
-//! The reader and the writer task of a client connection.
+//! A client connection's reader and writer tasks.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -35,7 +35,7 @@ use crate::transport::PutItem;
 /// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
 
-/// Ends the connection when its task ends, also by a panic.
+/// Closes the connection when its task exits, even by a panic.
 struct CloseOnDrop<'a> {
     state: &'a SharedState,
     /// The status with which open requests complete.
@@ -48,8 +48,8 @@ impl Drop for CloseOnDrop<'_> {
     }
 }
 
-/// Runs the reader task of a client, which handles the node's answers until the connection ends. However the task stops,
-/// it ends the connection, so that all open requests complete.
+/// Runs a client's reader task, which handles the node's responses until the connection closes. However the task exits, it
+/// closes the connection, so that all open requests complete.
 pub(super) async fn run_reader(state: Arc<SharedState>, mut reader: FrameReader<impl ReadHalf>) {
     let mut close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
     let error = tokio::select! {
@@ -61,7 +61,7 @@ pub(super) async fn run_reader(state: Arc<SharedState>, mut reader: FrameReader<
     tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");
 }
 
-/// Handles answers until an error ends the connection, and returns that error.
+/// Handles responses until an error closes the connection, and returns that error.
 async fn read_answers(state: &Arc<SharedState>, reader: &mut FrameReader<impl ReadHalf>) -> ConnectionError {
     let mut delivery = DeliveryBatch::default();
     let mut reports = ReceiptReports { state, unreported_bytes: 0 };
@@ -98,8 +98,8 @@ impl ReceiptReports<'_> {
     }
 }
 
-/// Reads the node's next frame with its payload, and passes the answer to the session, which completes the request. A
-/// block from shared memory may stay in `delivery`, to be completed together with the following blocks.
+/// Reads the node's next frame with its payload, and passes the response to the session, which completes the request. A block
+/// from shared memory may stay in `delivery`, to be completed together with the following blocks.
 async fn read_answer(
     state: &Arc<SharedState>,
     reader: &mut FrameReader<impl ReadHalf>,
@@ -145,7 +145,7 @@ async fn read_answer(
         Body::RemoveReply(reply) => state.session().handle_remove_reply(request_id, reply.statuses)?,
         Body::Cancel if state.exposed_memory.is_some() => state.session().handle_cancel(request_id)?,
         Body::Goodbye(goodbye) => return Err(ConnectionError::Goodbye(goodbye)),
-        // Frames of a client, frames out of order, and frames for an RDMA device on a connection without one.
+        // Client-only frames, out-of-order frames, and RDMA frames on a connection without an RDMA device.
         Body::Hello(_)
         | Body::HelloAck(_)
         | Body::Get(_)
@@ -169,8 +169,8 @@ async fn read_answer(
     Ok(())
 }
 
-/// Reads a block's payload from the stream, and completes the block. A block for a GPU is only queued for its copy there,
-/// and completes later. `on_progress` receives the number of bytes of each read.
+/// Reads a block's payload from the stream, and completes the block. A block for a GPU is only queued for its copy there, and
+/// completes later. `on_progress` receives each read's byte count.
 ///
 /// If the deadline passes or the engine revokes its memory, the block is dropped, and the caller skips the rest of the
 /// payload.
@@ -259,7 +259,7 @@ fn receive_leased_block(
 ) -> Result<(), ConnectionError> {
     let Some(shm) = &state.shm else { return Err(ConnectionError::Unexpected) };
     let action = state.session().handle_get_block(request_id, &leased.block, leased.block.block_len)?;
-    // If the get was abandoned or the answer fails verification, the lease is returned unused.
+    // If the get was abandoned or the response fails verification, the lease is returned unused.
     let PayloadAction::Receive(mut incoming) = action else {
         state.returns.push(leased.lease_id);
         return Ok(());
@@ -273,8 +273,8 @@ fn receive_leased_block(
         return Ok(());
     }
 
-    // The block is dropped if its lease has ended or the engine has revoked its memory. A lease lasts longer than the
-    // deadline of its get, so no caller awaits the block after the lease.
+    // The block is dropped if its lease has ended or the engine has revoked its memory. A lease outlasts its get's deadline,
+    // so no caller awaits the block once the lease has ended.
     if incoming.payload_len() >= PARALLEL_BYTES_MIN {
         deliver_to_host(state, incoming, move |buffer| bytes.deliver(buffer));
         return Ok(());
@@ -286,16 +286,16 @@ fn receive_leased_block(
     Ok(())
 }
 
-/// Runs the writer task of a client, which sends the frames for `commands` until the connection ends. `stall` limits how
-/// long a write may make no progress.
+/// Runs a client's writer task, which sends the frames for `commands` until the connection closes. `stall` limits how long a
+/// write may make no progress.
 pub(super) async fn run_writer(
     state: Arc<SharedState>,
     socket: MaybeTlsOutput<impl WriteHalf>,
     mut commands: mpsc::Receiver<ClientCommand>,
     stall: Duration,
 ) {
-    // The guard ends the connection even if another task has ended it already. That releases the payloads which this task
-    // has offered to the node in the meantime.
+    // The guard closes the connection even if another task already has. That releases the payloads which this task has
+    // offered to the node in the meantime.
     let _close_on_drop = CloseOnDrop { state: &state, status: BlockStatus::Disconnected };
     let writer = RequestWriter {
         state: &state,
@@ -323,7 +323,7 @@ struct RequestWriter<'a> {
     state: &'a Arc<SharedState>,
     stall: Duration,
     batch: WriteBatch<Bytes>,
-    /// Puts that take turns, block by block. Durable puts are in the shared state's window instead.
+    /// Puts served round-robin, block by block. Durable puts are in the shared state's window instead.
     puts: VecDeque<PutJob>,
     /// Whether the block that is being chosen should be that of a durable put.
     is_durable_turn: bool,
@@ -336,16 +336,15 @@ struct RequestWriter<'a> {
 }
 
 impl RequestWriter<'_> {
-    /// Collects commands and blocks of puts in the batch and writes the batch, until the queue of commands is closed or a
-    /// write fails.
+    /// Batches commands and put blocks and writes each batch, until the command queue is closed or a write fails.
     async fn run(
         mut self,
         socket: &impl WriteHalf,
         commands: &mut mpsc::Receiver<ClientCommand>,
     ) -> Result<(), ConnectionError> {
         loop {
-            // Without a block that can be sent at once, the task waits for a command, for staging memory, for a prepared
-            // block, or for the window of durable puts.
+            // Without a block that can be sent immediately, the task waits for a command, for staging memory, for a prepared
+            // block, or for the durable window.
             let may_take_block = self.may_take_block();
             let has_block_to_send = !self.puts.is_empty() && may_take_block;
             if !has_block_to_send {
@@ -376,8 +375,8 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Appends the frames of a command to the batch. A put is only queued, because its blocks take turns with those of
-    /// other puts.
+    /// Appends a command's frames to the batch. A put is only queued, because its blocks are interleaved with other puts'
+    /// blocks.
     fn handle_command(&mut self, command: ClientCommand) {
         match command {
             ClientCommand::Frame(frame) => self.batch.push_encoded(&frame),
@@ -394,9 +393,8 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Drops the queued blocks of a request, and appends the frame that asks the node to stop working on it. If the
-    /// node's RDMA device may still write blocks of the request, the node must confirm the cancellation within the stall
-    /// timeout.
+    /// Drops a request's queued blocks, and appends the frame that asks the node to stop working on it. If the node's RDMA
+    /// device may still write the request's blocks, the node must confirm the cancellation within the stall timeout.
     fn cancel(&mut self, request_id: u64) {
         self.puts.retain(|job| job.request_id != request_id);
         self.state.durable_window().cancel(request_id);
@@ -427,7 +425,7 @@ impl RequestWriter<'_> {
         self.unstaged_block.is_none() && self.preparing.len() < self.preparing_max
     }
 
-    /// Takes the next block to send. Durable puts and the others take turns, as long as both have blocks.
+    /// Takes the next block to send. Durable puts and other puts alternate while both have blocks.
     fn next_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
         self.is_durable_turn = !self.is_durable_turn;
         if self.is_durable_turn {
@@ -441,8 +439,8 @@ impl RequestWriter<'_> {
         self.state.durable_window().next_block(now)
     }
 
-    /// Takes the next block of the first of `puts`, which then moves to the back. Puts that are complete or past their
-    /// deadline are dropped.
+    /// Takes the next block from the first entry in `puts`, which then moves to the back. Puts that are complete or past
+    /// their deadline are dropped.
     fn next_other_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
         while let Some(mut job) = self.puts.pop_front() {
             if let Some(block) = job.next_block(now) {
@@ -487,7 +485,7 @@ impl RequestWriter<'_> {
         if may_share { self.state.memory.staging().ok() } else { None }
     }
 
-    /// Starts to copy the payload of a block to `staged`, or else to compute the checksum that it lacks.
+    /// Starts copying a block's payload to `staged`, or else computing its missing checksum.
     fn prepare(&mut self, mut block: OutgoingBlock, staged: Option<StagingBuf>) {
         let needs_checksum = !block.item.is_stored && block.item.crc32.is_none();
         let len = if staged.is_some() || needs_checksum { block.item.payload.len() } else { 0 };
@@ -501,8 +499,8 @@ impl RequestWriter<'_> {
         })));
     }
 
-    /// Appends the frame of a prepared block to the batch. If the node can read the payload in this process's memory, the
-    /// frame states its position, and the payload is kept until the node answers. Otherwise the payload follows the frame.
+    /// Appends a prepared block's frame to the batch. If the node can read the payload in this process's memory, the frame
+    /// states its position, and the payload is kept until the node responds. Otherwise the payload follows the frame.
     fn push_frame_of(&mut self, block: OutgoingBlock) {
         let now = Instant::now();
         if block.item.is_stored {
@@ -560,7 +558,7 @@ impl RequestWriter<'_> {
         }
     }
 
-    /// Appends the trace of a put, if `block` is its first block. The frame of that block must follow directly.
+    /// Appends a put's trace if `block` is its first block. That block's frame must follow directly.
     fn push_trace(&mut self, block: &OutgoingBlock) {
         if let Some(trace) = block.trace {
             self.batch.push(block.request_id, &Body::Trace(trace), None);
@@ -568,8 +566,8 @@ impl RequestWriter<'_> {
     }
 }
 
-/// Waits for `timeout`, and then ends the connection if the node has not confirmed the cancellation of a get. The get's
-/// registered memory cannot be reused without that confirmation. Ending the connection frees it for gets from other
+/// Waits for `timeout`, and then closes the connection if the node has not confirmed a get's cancellation. The get's
+/// registered memory cannot be reused without that confirmation. Closing the connection frees that memory for gets from other
 /// nodes.
 async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout: Duration) {
     let has_ended = tokio::time::timeout(timeout, state.ended.cancelled()).await.is_ok();
@@ -584,8 +582,8 @@ async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout:
     }
 }
 
-/// Waits until staging memory is free for the payload of `block`, and allocates it. Returns `None` if the staging memory
-/// cannot hold the payload. Without a block the future never completes, so that it can be a branch of a `select!`.
+/// Waits until staging memory is free for `block`'s payload, and allocates it. Returns `None` if the staging memory cannot
+/// hold the payload. Without a block the future never completes, so that it can be a `select!` branch.
 async fn wait_for_staging(state: &SharedState, block: Option<&OutgoingBlock>) -> Option<StagingBuf> {
     let Some(block) = block else { return pending().await };
     let len = block.item.payload.len();

@@ -4,22 +4,21 @@ use std::time::{Duration, Instant};
 
 use crate::session::RATE_WINDOW_MS;
 
-/// Number of windows of `RATE_WINDOW_MS` over which a rising rate is averaged.
+/// Number of `RATE_WINDOW_MS` windows over which a rising rate is averaged.
 const RATE_WINDOWS: u32 = 8;
-/// How long the last measured rate is used when no block is answered. It spans several windows, so that a rate is
-/// valid while the next one is measured. An older rate is ignored, because other clients may have disconnected
-/// since.
+/// How long the last measured rate is used while no response is sent. It spans several windows, so that a rate is valid while
+/// the next one is measured. An older rate is ignored, because other clients may have disconnected since.
 const RATE_VALID_MS: u64 = 10 * RATE_WINDOW_MS;
-/// Share of a request's remaining time, in thousandths, that it may wait for the blocks queued before it. A request
-/// that would wait longer is refused at once, so that the caller still has time to proceed without the blocks.
+/// Share of a request's remaining time, in thousandths, that it may wait for the blocks queued before it. A request that
+/// would wait longer is refused immediately, so that the caller still has time to proceed without the blocks.
 const WAIT_SHARE_PERMILLE: u32 = 500;
 
-/// The time between two answered blocks, measured while further blocks are waiting.
+/// The time between two block responses, measured while more blocks are waiting.
 #[derive(Default)]
 pub(in crate::connection) struct ResponseRate {
     /// Start of the current window; `None` while no block is waiting.
     window_start: Option<Instant>,
-    /// Number of blocks that were answered in the current window.
+    /// Number of block responses in the current window.
     window_blocks: u32,
     measured: Option<MeasuredRate>,
 }
@@ -31,8 +30,8 @@ struct MeasuredRate {
 }
 
 impl ResponseRate {
-    /// Counts a block that was answered, with its bytes or as missing. When the current window has lasted
-    /// `RATE_WINDOW_MS`, the call updates the estimated time per block and begins the next window.
+    /// Counts one block response, whether a hit or a miss. When the current window has lasted `RATE_WINDOW_MS`, the call
+    /// updates the estimated time per block and starts the next window.
     pub(in crate::connection) fn record_answer(&mut self, now: Instant) {
         let window_start = *self.window_start.get_or_insert(now);
         self.window_blocks += 1;
@@ -41,8 +40,8 @@ impl ResponseRate {
             return;
         }
 
-        // A lower rate counts at once and a higher one gradually, because an optimistic rate would admit requests
-        // that end too late.
+        // A lower rate applies immediately and a higher one gradually, because an optimistic rate would admit requests that
+        // finish too late.
         let latest = elapsed / self.window_blocks;
         let time_per_block = match self.measured {
             Some(earlier) => {

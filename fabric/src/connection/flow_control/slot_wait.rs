@@ -6,14 +6,14 @@ use futures::FutureExt;
 use hearth_proto::frame::BlockStatus;
 use tokio::task::coop::unconstrained;
 
-/// After a request has waited for a slot, later requests do not wait for slots during a pause. The pause lasts this
-/// many times as long as the wait, and ends early when a request finds a slot.
+/// After a request has waited for a slot, later requests do not wait for slots during a pause. The pause lasts this many
+/// times as long as the wait, and ends early when a request gets a slot.
 const SLOT_PAUSE_FACTOR: u32 = 9;
 
-/// Waits for a slot, but not for each of many requests in turn.
+/// Waits for a slot, without letting many consecutive requests each wait.
 ///
-/// After one wait without result, requests only check for a free slot, until one finds it or a pause has passed. The
-/// pause must end: in a store where other connections always wait, one that only checks would never get a slot.
+/// After one unsuccessful wait, requests only check for a free slot, until one gets a slot or a pause has elapsed. The pause
+/// must expire: if other connections always wait, a connection that only checks would never get a slot.
 pub(in crate::connection) struct SlotWait {
     /// The longest wait of one request.
     wait: Duration,
@@ -30,7 +30,7 @@ impl SlotWait {
     /// unsuccessful wait, `slot` is polled only once, so that many requests in a row do not each delay the connection. A
     /// success ends the pause.
     ///
-    /// *Errors*: the error of `slot`; `refusal` if `slot` does not complete in time; `DeadlineExceeded` if `deadline`
+    /// *Errors*: the error from `slot`; `refusal` if `slot` does not complete in time; `DeadlineExceeded` if `deadline`
     /// passes first.
     pub(in crate::connection) async fn wait_for<T>(
         &mut self,
@@ -65,11 +65,11 @@ impl SlotWait {
         result
     }
 
-    /// Awaits `slot` as [`Self::wait_for`] does, for a block of a durable put. The refusal is `Overloaded`, after which
-    /// the client sends the block again.
+    /// Awaits `slot` as [`Self::wait_for`] does, for a durable put block. The refusal is `Overloaded`, after which the client
+    /// resends the block.
     ///
-    /// A pause follows every wait, also a successful one. Otherwise a slow disk that frees one slot at a time would delay
-    /// the frames behind many blocks by the sum of their waits.
+    /// A pause follows every wait, even a successful one. Otherwise a slow disk that frees one slot at a time would delay the
+    /// frames behind many blocks by the sum of their waits.
     pub(in crate::connection) async fn wait_or_defer<T>(
         &mut self,
         slot: impl Future<Output = Result<T, BlockStatus>>,
@@ -79,7 +79,7 @@ impl SlotWait {
         let earlier_pause_end = self.pause_end;
         let result = self.wait_for(slot, BlockStatus::Overloaded, deadline).await;
 
-        // This replaces the pause that `wait_for` has set or ended.
+        // This replaces the pause that `wait_for` has set or cleared.
         let pause_end = match earlier_pause_end {
             // The request came during a pause, which continues.
             Some(pause_end) if began < pause_end => pause_end,
@@ -101,7 +101,7 @@ impl SlotWait {
         }
     }
 
-    /// Begins the pause after a wait that has ended at `now`.
+    /// Starts the pause after a wait that finished at `now`.
     fn record_wait(&mut self, now: Instant) {
         self.pause_end = Some(now + self.wait * SLOT_PAUSE_FACTOR);
     }

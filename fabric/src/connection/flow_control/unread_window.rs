@@ -1,7 +1,7 @@
 //! Limit for the payload bytes that a server sends ahead of the client.
 //!
-//! Unread bytes in the socket buffers of the two kernels delay every later answer. Without a limit a connection has
-//! tens of megabytes there, and the blocks for a busy client arrive after their deadline.
+//! Unread bytes in both kernels' socket buffers delay every later response. Without a limit a connection has tens of
+//! megabytes there, and the blocks for a busy client arrive after their deadline.
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,7 @@ impl UnreadWindow {
         self.progress_at = now;
     }
 
-    /// Records that an answer with a payload of `bytes` was queued for writing.
+    /// Records that a response with a payload of `bytes` was queued for writing.
     pub(in crate::connection) fn record_sent(&mut self, bytes: usize) {
         if bytes > 0 {
             self.unread_bytes = self.unread_bytes.saturating_add(bytes as u64);

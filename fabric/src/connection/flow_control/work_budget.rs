@@ -8,10 +8,10 @@ use hearth_proto::limits::CONNECTION_BLOCKS_IN_FLIGHT_MAX;
 /// Maximum number of payload bytes that the server handles at a time for one connection. These bytes occupy memory
 /// until they are sent, however slowly the client reads.
 const CONNECTION_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
-/// Number of blocks that may together exceed [`CONNECTION_BYTES_IN_FLIGHT_MAX`]. A block lies on one drive, so a
-/// connection needs several large blocks in flight to read from several drives: three for each of eight.
+/// Number of blocks that may together exceed [`CONNECTION_BYTES_IN_FLIGHT_MAX`]. A block lies on one drive, so a connection
+/// needs several large blocks in flight to read from several drives: three each for eight drives.
 const LARGE_BLOCKS_IN_FLIGHT_MAX: usize = 24;
-/// Maximum number of payload bytes of the large blocks in flight.
+/// Maximum total payload bytes for the large blocks in flight.
 const LARGE_BYTES_IN_FLIGHT_MAX: usize = 512 << 20;
 /// The large blocks in flight may occupy at most 1/N of the arena, where N is this value, so that a few clients that do
 /// not read cannot occupy a small arena.

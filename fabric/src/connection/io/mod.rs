@@ -8,7 +8,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 
 use tokio::net::tcp;
 
-/// The half of a stream that is read. Without data it fails with `WouldBlock`; zero bytes mean the end of the stream.
+/// A stream's read half. It fails with `WouldBlock` if no data is available; zero bytes mean end of stream.
 pub(crate) trait ReadHalf: Send + Sync + 'static {
     /// Reads the available bytes, as many as fit.
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize>;
@@ -24,12 +24,11 @@ pub(crate) trait ReadHalf: Send + Sync + 'static {
     }
 }
 
-/// The half of a stream that is written. It fails with `WouldBlock` if it accepts no data now. Dropping it ends the
-/// stream.
+/// A stream's write half. It fails with `WouldBlock` if it cannot accept data now. Dropping it closes the stream.
 pub(crate) trait WriteHalf: Send + Sync + 'static {
-    /// Writes as many bytes as the stream accepts at once, and returns their number.
+    /// Writes as many bytes as the stream accepts without waiting, and returns the count.
     ///
-    /// After `WouldBlock`, the next call must begin with the same bytes, because TLS may have encrypted them already.
+    /// After `WouldBlock`, the next call must start with the same bytes, because TLS may have encrypted them already.
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize>;
 
     /// Waits until the stream may accept data.

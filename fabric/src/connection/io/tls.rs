@@ -1,10 +1,10 @@
-//! Mutual TLS over the byte stream of any transport (INV-CALLER).
+//! Mutual TLS over any transport's byte stream (INV-CALLER).
 //!
-//! TLS carries the frames, with their keys, checksums and remote addresses, and the payloads that follow a frame. Payloads
-//! in shared memory and those of RDMA transfers bypass the stream, and are not encrypted.
+//! TLS carries the frames, with their keys, checksums and remote addresses, and the payloads that follow a frame. Shared
+//! memory and RDMA payloads bypass the stream, and are not encrypted.
 //!
-//! Each end copies a payload in the stream once more than without TLS, because rustls encrypts and decrypts in buffers of
-//! its own. The kernel could encrypt TCP instead (kTLS), but the crate `ktls` 6 cannot change keys, which rustls requires
+//! Each side copies a payload in the stream once more than without TLS, because rustls encrypts and decrypts in its own
+//! buffers. The kernel could encrypt TCP instead (kTLS), but the crate `ktls` 6 cannot change keys, which rustls requires
 //! after 16 million records, about 256 GB.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::{ReadHalf, WriteHalf};
 
-/// Encrypted bytes that a TLS connection reads from its socket at once.
+/// Encrypted bytes that a TLS connection requests per socket read.
 const TLS_READ_BYTES: usize = 64 << 10;
 /// Bytes that a TLS connection encrypts for one write to its socket. Each write may wake the peer.
 const TLS_WRITE_BYTES: usize = 256 << 10;
@@ -72,7 +72,7 @@ impl<I: ReadHalf, O: WriteHalf> MaybeTlsStream<I, O> {
         Ok((Self::encrypted(input, output, connection, None), certificate))
     }
 
-    /// Lets both halves share the state of a finished handshake. At the client's end, `node` is the node's certificate.
+    /// Shares a completed handshake's state between both halves. On the client side, `node` is the node's certificate.
     fn encrypted(input: I, output: O, mut connection: TlsConnection, node: Option<NodeCertificate>) -> Self {
         connection.set_buffer_limit(Some(TLS_WRITE_BYTES));
         let connection = Arc::new(Mutex::new(connection));
@@ -142,7 +142,7 @@ pub(in crate::connection) struct MaybeTlsInput<I> {
 
 struct Decryption {
     connection: SharedTlsConnection,
-    /// Bytes from the socket, of which `start..end` were not yet decrypted.
+    /// Bytes from the socket; `start..end` are not yet decrypted.
     buffer: Box<[u8]>,
     start: usize,
     end: usize,
@@ -160,7 +160,7 @@ impl Decryption {
                         filled += count;
                         total_bytes += count;
                     }
-                    // The bytes that were read are returned first. The next call finds the error or the end again.
+                    // The bytes that were read are returned first. The next call finds the error or EOF again.
                     _ if total_bytes > 0 => return Ok(total_bytes),
                     error_or_end => return error_or_end,
                 }
@@ -169,8 +169,8 @@ impl Decryption {
         Ok(total_bytes)
     }
 
-    /// Decrypts bytes into `target` without waiting, and returns their number, which is zero at the end of the stream.
-    /// The call reads from the socket as needed, and fails with `WouldBlock` if the socket has no data.
+    /// Decrypts bytes into `target` without waiting, and returns the count, which is zero at EOF. The call reads from the
+    /// socket as needed, and fails with `WouldBlock` if the socket has no data.
     fn read(&mut self, socket: &impl ReadHalf, target: &mut [u8]) -> io::Result<usize> {
         let mut connection = self.connection.lock();
         loop {
@@ -185,7 +185,7 @@ impl Decryption {
                 self.start = 0;
             }
 
-            // Zero bytes mean the end of the stream. They are passed on, because the connection has to detect it.
+            // Zero bytes mean EOF. The empty read is passed on, because the TLS connection has to detect it.
             let mut unused = &self.buffer[self.start..self.end];
             // `read_tls` advances the slice past the bytes that it takes.
             connection.read_tls(&mut unused)?;
@@ -222,14 +222,14 @@ struct Encryption {
     /// Bytes that were encrypted but not reported as written, because the socket was full. The caller offers them
     /// again.
     unreported_bytes: usize,
-    /// The certificate of the node, if this is the client's end. No request is sent once it is invalid.
+    /// The node's certificate, on the client side. No request is sent once it is invalid.
     node: Option<NodeCertificate>,
 }
 
 impl Encryption {
-    /// Encrypts some of `bytes`, and returns their number once the socket has accepted all of them. If the socket fills
-    /// up first, the call fails with `WouldBlock`. The caller then offers the same bytes again, and that call sends the
-    /// rest and returns the number.
+    /// Encrypts a prefix of `bytes`, and returns its length once the socket has accepted all of it. If the socket fills up
+    /// first, the call fails with `WouldBlock`. The caller then offers the same bytes again, and that call sends the rest and
+    /// returns the length.
     fn write_vectored(&mut self, socket: &impl WriteHalf, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
         if let Some(node) = &mut self.node {
             node.verify()?;
@@ -248,8 +248,8 @@ impl Encryption {
 }
 
 impl<O: WriteHalf> MaybeTlsOutput<O> {
-    /// Returns an error once the node's certificate has expired or lost its authority. A node's RDMA device can read this
-    /// end's memory without any request, so the check before each write is not enough (INV-CALLER).
+    /// Returns an error once the node's certificate has expired or its CA is no longer trusted. A node's RDMA device can read
+    /// this side's memory without any request, so the check before each write is not enough (INV-CALLER).
     pub(in crate::connection) async fn wait_for_revocation(&self) -> io::Error {
         let Some(encryption) = &self.encryption else { return std::future::pending().await };
         loop {
@@ -281,7 +281,7 @@ impl<O: WriteHalf> Drop for MaybeTlsOutput<O> {
         let Some(encryption) = &mut self.encryption else { return };
         let mut connection = encryption.get_mut().connection.lock();
         connection.send_close_notify();
-        // A peer that does not read detects the end without this message.
+        // A peer that does not read detects the close without this message.
         let _not_sent = flush(&mut connection, &self.socket);
     }
 }

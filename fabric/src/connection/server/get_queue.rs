@@ -1,4 +1,4 @@
-//! The gets of a server connection: blocks that were not yet looked up, and blocks that were not yet answered.
+//! A server connection's gets: blocks awaiting a lookup, and blocks awaiting a response.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use hearth_proto::frame::{BlockStatus, GetEntry, RemoteMemory};
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 
 /// Maximum number of gets that one connection may have open at the server. It is twice the client's limit, because a new
-/// request may arrive before the cancellation of the request that it replaces.
+/// request may arrive before the cancellation for the request that it replaces.
 pub(super) const OPEN_GETS_MAX: usize = 2 * CONNECTION_REQUESTS_MAX;
 
 /// One block of a get.
@@ -23,7 +23,7 @@ pub(super) struct RequestedBlock {
     pub(super) deadline: Instant,
 }
 
-/// The blocks of a get that were not yet looked up, in order.
+/// A get's blocks that have not been looked up yet, in order.
 pub(super) struct GetJob {
     request_id: u64,
     entries: Vec<GetEntry>,
@@ -58,8 +58,8 @@ impl GetJob {
         self.deadline.saturating_duration_since(now)
     }
 
-    /// Returns the status with which the next block is answered without a lookup, because the whole get is refused or its
-    /// deadline has passed. Returns `None` if the block is to be looked up.
+    /// Returns the status to send for the next block without a lookup, because the whole get is refused or its deadline has
+    /// passed. Returns `None` if the block is to be looked up.
     pub(super) fn refusal(&self, now: Instant) -> Option<BlockStatus> {
         if let Some(status) = self.refusal {
             return Some(status);
@@ -98,12 +98,12 @@ impl Iterator for GetJob {
 #[derive(Default)]
 pub(super) struct GetQueue {
     queues: [VecDeque<GetJob>; Urgency::ALL.len()],
-    /// Number of blocks of all gets.
+    /// Total number of blocks across all gets.
     block_count: usize,
 }
 
 impl GetQueue {
-    /// Removes and returns the get whose turn is next: the first one in the most urgent queue that is not empty.
+    /// Removes and returns the next get to serve: the first one in the most urgent non-empty queue.
     pub(super) fn pop(&mut self) -> Option<GetJob> {
         let most_urgent = self.queues.iter_mut().find(|queue| !queue.is_empty())?;
         let job = most_urgent.pop_front()?;
@@ -111,7 +111,7 @@ impl GetQueue {
         Some(job)
     }
 
-    /// Puts back a get that was just removed, so that it keeps its turn.
+    /// Puts back a get that was just removed, so that it keeps its position.
     pub(super) fn push_front(&mut self, job: GetJob) {
         debug_assert!(job.blocks_left() > 0, "every queued get has a block to look up");
         self.block_count += job.blocks_left();
@@ -141,8 +141,8 @@ impl GetQueue {
         self.block_count == 0
     }
 
-    /// Returns the number of queued blocks that would be looked up before the last block of the new get `job`. All blocks
-    /// of more urgent gets count. Equally urgent gets take turns, block by block, so each of them counts with at most as
+    /// Returns the number of queued blocks that would be looked up before the last block of the new get `job`. All blocks in
+    /// more urgent gets count. Equally urgent gets are served round-robin, block by block, so each contributes at most as
     /// many blocks as `job` has.
     fn blocks_ahead(&self, job: &GetJob) -> usize {
         let job_queue_index = queue_index(job.urgency);
@@ -158,16 +158,16 @@ impl GetQueue {
     }
 }
 
-/// Returns the index of the queue for gets of this urgency. The most urgent queue is the first.
+/// Returns the queue index for this urgency. The most urgent queue comes first.
 fn queue_index(urgency: Urgency) -> usize {
     Urgency::ALL.iter().position(|other| *other == urgency).expect("`Urgency::ALL` has every urgency")
 }
 
-/// Number of unanswered blocks of each get, except for cancelled ones.
+/// The number of blocks awaiting a response in each get, excluding cancelled gets.
 #[derive(Default)]
 pub(super) struct UnansweredGets {
     blocks_by_request: HashMap<u64, usize>,
-    /// Number of blocks of all gets.
+    /// Total number of blocks across all gets.
     block_count: usize,
 }
 
@@ -196,8 +196,8 @@ impl UnansweredGets {
         self.blocks_by_request.contains_key(&request_id)
     }
 
-    /// Counts one block of a get as answered, and forgets the get after its last block. Returns false if the get is
-    /// unknown or was cancelled, so that the answer must not be sent.
+    /// Records one block response for a get, and forgets the get after its last block. Returns false if the get is unknown or
+    /// was cancelled, in which case the response must not be sent.
     pub(super) fn record_answer(&mut self, request_id: u64) -> bool {
         let Some(blocks_left) = self.blocks_by_request.get_mut(&request_id) else { return false };
         *blocks_left -= 1;
@@ -208,7 +208,7 @@ impl UnansweredGets {
         true
     }
 
-    /// Forgets a cancelled get. False if the request is unknown or was answered completely.
+    /// Forgets a cancelled get. False if the request is unknown or already complete.
     pub(super) fn remove(&mut self, request_id: u64) -> bool {
         let Some(blocks_left) = self.blocks_by_request.remove(&request_id) else { return false };
         self.block_count -= blocks_left;
@@ -219,8 +219,8 @@ impl UnansweredGets {
         *self = Self::default();
     }
 
-    /// Returns the number of blocks that would be answered before the last block of the new get `job`: the unanswered
-    /// blocks that have left `queue` already, and those in `queue` whose turn comes earlier.
+    /// Returns the number of block responses that would precede the last block of the new get `job`: the pending blocks that
+    /// have already left `queue`, and those in `queue` that are served earlier.
     pub(super) fn blocks_ahead(&self, job: &GetJob, queue: &GetQueue) -> usize {
         // If a client uses a request id twice, its blocks are counted twice.
         let looked_up_blocks = self.block_count.saturating_sub(queue.block_count);

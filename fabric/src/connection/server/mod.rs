@@ -1,4 +1,4 @@
-//! Accepts the connections of one listener, limits their number, and ends all of them before it returns.
+//! Accepts a listener's connections, limits their number, and closes them all before returning.
 
 mod get_queue;
 mod reader;
@@ -82,7 +82,7 @@ pub(crate) struct TransportFacilities {
 /// A byte stream to a client, ready for the first frame.
 struct AuthenticatedStream<I, O: WriteHalf> {
     stream: MaybeTlsStream<I, O>,
-    /// `None` if the service has no TLS. The connection ends when the certificate is no longer valid.
+    /// `None` if the service has no TLS. The connection closes when the certificate is no longer valid.
     certificate: Option<ClientCertificate>,
     facilities: TransportFacilities,
 }
@@ -93,10 +93,10 @@ struct ClientCertificate {
     certificate: PeerCertificate,
 }
 
-/// Serves the clients of `acceptor` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
-/// goodbye to each client, and returns when every connection has ended.
+/// Serves clients from `acceptor` until `shutdown` is cancelled. Then it finishes the requests in flight, sends a goodbye to
+/// each client, and returns when every connection has closed.
 ///
-/// *Cancel safety*: dropping the future ends all connections at once.
+/// *Cancel safety*: dropping the future closes all connections immediately.
 pub(crate) async fn serve<S: BlockService, A: Acceptor<S>>(
     acceptor: A,
     service: Arc<S>,
@@ -105,14 +105,14 @@ pub(crate) async fn serve<S: BlockService, A: Acceptor<S>>(
 ) {
     let acceptor = Arc::new(acceptor);
     let slots = ConnectionSlots::new(acceptor.connections_max(), service.receive_bytes_max());
-    // There are more tasks than slots, because evicted connections need a moment to end.
+    // There are more tasks than slots, because evicted connections need a moment to close.
     let task_count_max = 2 * acceptor.connections_max();
     let mut connections = JoinSet::new();
     let mut refusals = JoinSet::new();
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
-            // A task that has ended counts against the limits until it is joined.
+            // A finished task counts against the limits until it is joined.
             Some(_) = connections.join_next(), if !connections.is_empty() => continue,
             Some(_) = refusals.join_next(), if !refusals.is_empty() => continue,
             accepted = acceptor.accept() => accepted,
@@ -176,7 +176,7 @@ impl Admission {
 }
 
 /// Sets up an accepted connection, checks that its client may access blocks, and serves the client until the connection
-/// ends. The connection occupies `slot`, and ends early if it is evicted from that slot.
+/// closes. The connection occupies `slot`, and closes early if it is evicted from that slot.
 async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     acceptor: Arc<A>,
     stream: A::Stream,
@@ -187,7 +187,7 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
 ) {
     let opening = async {
         let opening = open(&*acceptor, stream, &*service, timeouts.handshake);
-        // TLS handshakes take turns, so that a flood from one peer does not delay the other peers.
+        // TLS handshakes are scheduled fairly across peers, so that a flood from one peer does not delay the other peers.
         if service.tls().is_some() { slot.in_turns(opening).await } else { opening.await }
     };
     let opened = tokio::select! {
@@ -219,7 +219,7 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     let connection =
         ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts };
     let serving = connection.serve(admission);
-    // The transport may have chosen a runtime on the NUMA node of the client or of its RDMA device.
+    // The transport may have chosen a runtime on the client's or the RDMA device's NUMA node.
     match runtime {
         Some(runtime) => {
             // Dropping the join set aborts the task with this one.
@@ -313,7 +313,7 @@ async fn send_goodbye(
     batch.push(0, &Body::Goodbye(goodbye), None);
     let written = batch.write(&output, linger).await;
     if written.is_ok() {
-        // Dropping this half ends the stream behind the written bytes. The other half stays open.
+        // Dropping this half closes the stream after the written bytes. The other half stays open.
         drop(output);
         reader.linger(linger).await;
     }

@@ -1,4 +1,4 @@
-//! The reader task of a server connection: performs the handshake, reads requests, and receives puts into slots.
+//! A server connection's reader task: performs the handshake, reads requests, and receives puts into slots.
 
 use std::future::ready;
 use std::io;
@@ -35,15 +35,15 @@ use crate::service::{BlockService, Caller, PutRequest};
 use crate::shm::{ClientLeases, ClientStaging, ShmOffer, ShmServer};
 use crate::transport::PutAck;
 
-/// How often a node checks whether a disconnected client, which may still read leased blocks, has closed its end.
+/// How often a node checks whether a disconnected client, which may still read leased blocks, has closed its side.
 const LEASE_POLL_MS: u64 = 100;
-/// How long each check for the end of a disconnected client reads from it. It is short, so that a client that continues to
-/// send occupies at most a hundredth of a thread.
+/// How long each check reads from a disconnected client while waiting for EOF. It is short, so that a client that continues
+/// to send occupies at most 1% of a thread.
 const LEASE_POLL_READ_MS: u64 = LEASE_POLL_MS / 100;
 /// Commands of one connection that may wait for its writer task. While the queue is full, no requests are read.
 const WRITER_QUEUE_MAX: usize = 64;
-/// Payload size from which a put waits separately for its share of the memory for arriving payloads. Only a few such
-/// payloads arrive at a time, and those of other connections may take longer than a put waits for a slot.
+/// Payload size from which a put waits separately for its share of the memory for arriving payloads. Only a few such payloads
+/// arrive at a time, and those on other connections may take longer than a put waits for a slot.
 const LARGE_PAYLOAD_BYTES_MIN: usize = 8 << 20;
 
 /// A slot into which a payload arrives. The result also has the checksum of the bytes.
@@ -63,7 +63,7 @@ pub(super) struct ServerConnection<S: BlockService, I, O> {
 }
 
 impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
-    /// Performs the handshake, and serves requests until the connection ends.
+    /// Performs the handshake, and serves requests until the connection closes.
     pub(super) async fn serve(mut self, admission: Admission) {
         let shutdown = self.shutdown.clone();
         let handshake = tokio::time::timeout(self.timeouts.handshake, self.perform_handshake());
@@ -107,7 +107,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         Ok(Some(shm))
     }
 
-    /// Starts the writer task, reads requests until there is a reason to stop, and ends the connection.
+    /// Starts the writer task, reads requests until there is a reason to stop, and closes the connection.
     async fn serve_requests(self, admission: Admission, shm: Option<ShmServer<S::Lease>>) {
         let Self { reader, output, service, caller, namespace, rdma, shutdown, timeouts, .. } = self;
         let (client_staging, leases) = match shm {
@@ -151,7 +151,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         };
         let stop_reason = tokio::select! {
             biased;
-            // The writer task ends first only if the client does not read its answers.
+            // The writer task exits first only if the client does not read its responses.
             () = writer_ended.cancelled() => StopReason::Abandon,
             goodbye = admission.revoked() => StopReason::Refuse(goodbye),
             stop_reason = request_reader.run(&shutdown) => stop_reason,
@@ -162,8 +162,8 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
     }
 }
 
-/// Keeps the leases of a client whose connection the node has ended, until they have expired or the client has closed its
-/// end. The client may still be reading leased blocks, because it may not have noticed the end yet (INV-FENCE).
+/// Keeps a client's leases after the node has closed its connection, until they expire or the client closes its side. The
+/// client may still be reading leased blocks, because it may not have noticed the close yet (INV-FENCE).
 async fn keep_leases_until_closed<L: AsRef<[u8]>>(
     mut leases: ClientLeases<L>,
     reader: &mut FrameReader<impl ReadHalf>,
@@ -209,9 +209,9 @@ fn answer_hello<S: BlockService>(
 enum StopReason {
     /// The node shuts down. Requests in progress are finished.
     Drain,
-    /// The client receives the reason for the end of the connection.
+    /// The client receives the reason for closing the connection.
     Refuse(Goodbye),
-    /// The connection ends without a goodbye: the client has stalled, or its namespace was deleted.
+    /// The connection closes without a goodbye: the client has stalled, or its namespace was deleted.
     Abandon,
     /// The client has disconnected.
     Disconnected,
@@ -236,7 +236,7 @@ struct PutReservation<T> {
     held: Option<HeldBytes>,
 }
 
-/// Location of the payload of a put.
+/// Where a put's payload is located.
 #[derive(Clone, Copy)]
 enum PayloadSource {
     /// Behind the frame.
@@ -265,7 +265,7 @@ struct RequestReader<S: BlockService, I> {
     work_permits: Arc<Semaphore>,
     /// The wait of a put that is acknowledged from memory, for its permit and its slot.
     put_wait: SlotWait,
-    /// The wait of a large payload for its share of the memory: see [`LARGE_PAYLOAD_BYTES_MIN`].
+    /// A large payload's wait for its memory share: see [`LARGE_PAYLOAD_BYTES_MIN`].
     large_payload_wait: SlotWait,
     /// Durable puts have their own permits and their own wait, because they wait for the disk and must not delay others.
     durable_permits: Arc<Semaphore>,
@@ -276,8 +276,8 @@ struct RequestReader<S: BlockService, I> {
 }
 
 impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
-    /// Reads and handles requests until the node shuts down, the connection fails, or the client loses its namespace.
-    /// Returns how the connection is to end.
+    /// Reads and handles requests until the node shuts down, the connection fails, or the client loses its namespace. Returns
+    /// how to close the connection.
     async fn run(&mut self, shutdown: &CancellationToken) -> StopReason {
         loop {
             let frame = tokio::select! {
@@ -292,8 +292,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 Err(error) => return stop_after(&error),
             };
 
-            // The client may have lost its access, or its tenant's name may now belong to another namespace. The
-            // connection ends without a goodbye, because the client receives the reason when it connects again.
+            // The client may have lost its access, or its tenant's name may now belong to another namespace. The connection
+            // closes without a goodbye, because the client receives the reason when it reconnects.
             if self.service.namespace(&self.caller) != Ok(self.namespace) {
                 return StopReason::Abandon;
             }
@@ -304,9 +304,9 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         }
     }
 
-    /// Ends the connection in the way that `stop_reason` requires. After a shutdown or a refusal, the writer task sends a
-    /// goodbye first. The call returns only when the client can no longer read leased blocks, so that the node does not
-    /// reuse their memory too early.
+    /// Closes the connection as `stop_reason` requires. After a shutdown or a refusal, the writer task sends a goodbye first.
+    /// The call returns only when the client can no longer read leased blocks, so that the node does not reuse their memory
+    /// too early.
     async fn close(
         self,
         stop_reason: StopReason,
@@ -321,7 +321,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             StopReason::Refuse(goodbye) => Some(ServerCommand::Refuse(goodbye)),
             StopReason::Abandon => None,
-            // There is no client to answer, so the writer task drops its requests.
+            // There is no client to respond to, so the writer task drops its requests.
             StopReason::Disconnected => return,
         };
 
@@ -334,7 +334,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
         }
 
-        // A writer task without a final command ends when its queue is closed.
+        // A writer task without a final command exits when its queue is closed.
         drop(commands);
         let Some(Ok(Some(leases))) = writer_task.join_next().await else { return };
         if !has_client_closed {
@@ -350,8 +350,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.reader.read_frame(Some(self.timeouts.idle)).await
     }
 
-    /// Executes one frame of the client, or passes it to the writer task, which sends all answers. The frame of a put may
-    /// be followed by `payload_len` bytes, which this call reads.
+    /// Executes one client frame, or passes it to the writer task, which sends all responses. A put frame may be followed by
+    /// `payload_len` bytes, which this call reads.
     async fn handle_frame(
         &mut self,
         request_id: u64,
@@ -429,7 +429,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             Body::Cancel => self.send_command(ServerCommand::Cancel(request_id)).await,
             Body::Goodbye(goodbye) => Err(ConnectionError::Goodbye(goodbye)),
-            // Frames of a server, frames out of order, and frames for an RDMA device on a connection without one.
+            // Server-only frames, out-of-order frames, and RDMA frames on a connection without an RDMA device.
             Body::Hello(_)
             | Body::Trace(_)
             | Body::HelloAck(_)
@@ -447,11 +447,11 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
 
     /// Passes a command to the writer task, and waits while its queue is full.
     async fn send_command(&self, command: ServerCommand<S::Lease>) -> Result<(), ConnectionError> {
-        // The writer task ends first only if the client reads nothing.
+        // The writer task exits first only if the client reads nothing.
         self.commands.send(command).await.map_err(|_| ConnectionError::Stalled)
     }
 
-    /// Answers a request about keys with one status for each.
+    /// Responds to a request with one status per key.
     async fn send_statuses(
         &self,
         request_id: u64,
@@ -461,7 +461,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::Reply(Reply::Frame { request_id, body })).await
     }
 
-    /// Answers one block of a put with the reason why it is not stored.
+    /// Responds to one put block with the reason why it was not stored.
     async fn refuse_put(
         &self,
         request_id: u64,
@@ -472,9 +472,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::Reply(reply)).await
     }
 
-    /// Creates the job with which the writer task looks up the blocks of a get. `places` has the destination of each
-    /// block for the RDMA device, or is empty. If the client expects another incarnation of this node, the job answers
-    /// all blocks with `Stale` (INV-FENCE).
+    /// Creates the job with which the writer task looks up a get's blocks. `places` holds each block's RDMA destination, or
+    /// is empty. If the client expects another incarnation of this node, the job returns `Stale` for all blocks (INV-FENCE).
     fn get_job(&self, request_id: u64, get: Get, places: Vec<Option<RemoteMemory>>) -> GetJob {
         let incarnation = self.service.peer_info().incarnation;
         let accepts_any_incarnation = get.incarnation.0 == 0;
@@ -485,9 +484,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         GetJob::new(request_id, get.entries, places, get.urgency, deadline, refusal)
     }
 
-    /// Handles one block of a put: reserves a slot in the store, and fills it from the stream, from shared memory or by
-    /// RDMA. The call does not wait until the block is stored. It passes that step to the writer task, which then sends
-    /// the answer.
+    /// Handles one put block: reserves a slot in the store, and fills it from the stream, from shared memory or by RDMA. The
+    /// call does not wait until the block is stored. It passes that step to the writer task, which then sends the response.
     ///
     /// If no slot is free in time, or the payload arrives too late, the payload is discarded and the block is refused.
     async fn receive_put(&mut self, request_id: u64, put: IncomingPut) -> Result<(), ConnectionError> {
@@ -533,7 +531,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let service = Arc::clone(&self.service);
         let reply: ReplyFuture<S::Lease> = Box::pin(async move {
             let _permit = permit;
-            // No deadline ends this early: the reply confirms to the client that its memory is no longer read.
+            // No deadline interrupts this wait: the reply confirms to the client that its memory is no longer read.
             let (slot, crc32) = match filled.await {
                 Ok(filled) => filled,
                 Err(status) => return put_reply(request_id, block.index, Err(status)),
@@ -550,8 +548,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Returns a future that completes when the earlier blocks of puts have reached the store. Slots are filled in parallel, but
-    /// the store learns a chain from the order of its blocks.
+    /// Returns a future that completes when the earlier put blocks have reached the store. Slots are filled in parallel, but
+    /// the store learns a chain from its block order.
     fn take_turn(&mut self) -> impl Future<Output = ()> + use<S, I> {
         let (turn, next_turn) = oneshot::channel::<()>();
         let previous_put = self.previous_put.replace(next_turn);
@@ -603,8 +601,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         }))
     }
 
-    /// Handles a block of a put that has no payload, because the client expects the node to store it already. The block
-    /// needs no slot, but waits for a permit as other puts do. The writer task then runs the put and sends the answer.
+    /// Handles a put block that has no payload, because the client expects the node to have it already. The block needs no
+    /// slot, but waits for a permit as other puts do. The writer task then runs the put and sends the response.
     async fn put_stored(&mut self, request_id: u64, stored: PutStored) -> Result<(), ConnectionError> {
         let PutStored { block, len } = stored;
         let deadline = deadline_from_now(block.deadline_ms);
@@ -636,11 +634,11 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Acquires what a put needs before its payload of `len` bytes is read: a permit, a share of the memory for arriving
+    /// Acquires what a put needs before its `len`-byte payload is read: a permit, a share of the memory for arriving
     /// payloads, and a slot in the store.
     ///
     /// The wait is limited, because it delays the frames behind the put. After that time the status is `Full`, or
-    /// `Overloaded` for a durable put, whose client then sends the block again.
+    /// `Overloaded` for a durable put, whose client then resends the block.
     async fn reserve_slot(
         &mut self,
         namespace: NamespaceId,
@@ -719,7 +717,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
     }
 }
 
-/// Logs the error that ends a connection, and returns how to end it.
+/// Logs a fatal connection error, and returns how to close the connection.
 fn stop_after(error: &ConnectionError) -> StopReason {
     tracing::debug!(error = error as &dyn std::error::Error, "fabric connection ended");
     if matches!(error, ConnectionError::Stalled) {

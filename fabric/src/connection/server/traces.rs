@@ -1,5 +1,5 @@
-//! The gets and puts of a server connection that have a trace. Their blocks are counted here, and the service receives
-//! one summary per request.
+//! A server connection's traced gets and puts. Their blocks are counted here, and the service receives one summary per
+//! request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,15 +57,15 @@ impl<S: BlockService> TracedRequests<S> {
         self.open.lock().get(&request_id).map(|summary| summary.trace.parent)
     }
 
-    /// Adds the `len` payload bytes of a put to the summary of its request, if the request has a trace.
+    /// Adds `len` put payload bytes to the request's summary, if the request is traced.
     pub(super) fn record_payload(&self, request_id: u64, len: usize) {
         if let Some(summary) = self.open.lock().get_mut(&request_id) {
             summary.bytes = summary.bytes.saturating_add(len as u64);
         }
     }
 
-    /// Adds the answer for one block to the summary of its request, if the request has a trace. `hit` describes a block
-    /// that a get has found. After the last block, the summary is passed to the service.
+    /// Adds one block's response to the request's summary, if the request is traced. `hit` describes a block that a get has
+    /// found. After the last block, the summary is passed to the service.
     pub(super) fn record_answer(&self, request_id: u64, status: BlockStatus, hit: Option<TracedHit>) {
         let mut open = self.open.lock();
         let Some(summary) = open.get_mut(&request_id) else { return };
@@ -105,7 +105,7 @@ impl<S: BlockService> TracedRequests<S> {
 }
 
 impl<S: BlockService> Drop for TracedRequests<S> {
-    /// Passes the summaries of the requests that were open when the connection ended to the service.
+    /// Passes the service a summary for each request that was still open when the connection closed.
     fn drop(&mut self) {
         for summary in self.open.lock().values() {
             self.service.record_request(self.namespace, summary);

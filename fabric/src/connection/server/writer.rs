@@ -1,8 +1,8 @@
-//! The writer task of a server connection: looks up blocks within the limits for the connection, and sends replies as
-//! they become ready.
+//! A server connection's writer task: looks up blocks within the connection's limits, and sends replies as they become ready.
 //!
-//! The task polls each lookup once itself, so that a hit in memory is answered at once. A lookup that waits for the disk
-//! continues in a task of its own, because it then verifies or decompresses every byte, which all threads can share.
+//! The task polls each lookup once itself, so that a memory hit is returned immediately. A lookup that waits for the disk
+//! continues in a separate task, because it then verifies or decompresses every byte, and that work can be spread over all
+//! threads.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -53,7 +53,7 @@ pub(super) enum ServerCommand<L> {
     AwaitReply(ReplyFuture<L>),
     /// Send this reply.
     Reply(Reply<L>),
-    /// Answer all open requests, then send a goodbye.
+    /// Respond to all open requests, then send a goodbye.
     Finish(Goodbye),
     /// Drop all open requests and send a goodbye.
     Refuse(Goodbye),
@@ -65,15 +65,15 @@ pub(super) enum ServerCommand<L> {
 
 /// A reply that is ready to be sent.
 pub(super) enum Reply<L> {
-    /// The answer for one block of a get.
+    /// The response for one block in a get.
     Block(BlockReply<L>),
-    /// The answer for one block of a put.
+    /// The response for one block in a put.
     Put { request_id: u64, entry: PutEntry },
-    /// Any other answer, as a complete frame.
+    /// Any other response, as a complete frame.
     Frame { request_id: u64, body: Body },
 }
 
-/// The answer for one block of a get, with the block's bytes if it was found.
+/// The response for one block in a get, with the block's bytes if it was found.
 pub(super) struct BlockReply<L> {
     requested: RequestedBlock,
     /// Complete except for the incarnation, which is set when the reply is sent.
@@ -129,7 +129,7 @@ pub(super) struct OutOfBand<L> {
     pub(super) rdma: Option<RdmaTransfers>,
 }
 
-/// The writer half of a connection, with all requests that it has to answer.
+/// A connection's write half, with all requests that await a response.
 pub(super) struct ResponseWriter<S: BlockService, O> {
     service: Arc<S>,
     namespace: NamespaceId,
@@ -188,8 +188,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Answers requests until the connection ends. Returns the leases that the client may still use until it has closed
-    /// its end (INV-FENCE).
+    /// Responds to requests until the connection closes. Returns the leases that the client may still use until it has closed
+    /// its side (INV-FENCE).
     pub(super) async fn run(mut self) -> Option<ClientLeases<S::Lease>> {
         if let Err(error) = self.answer().await {
             tracing::debug!(error = &error as &dyn std::error::Error, "fabric connection ended");
@@ -197,7 +197,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.out_of_band.leases.take()
     }
 
-    /// Looks up blocks and writes replies, until the goodbye was written or the reader task has ended.
+    /// Looks up blocks and writes replies, until the goodbye is written or the reader task has exited.
     async fn answer(&mut self) -> Result<(), ConnectionError> {
         loop {
             // `poll_fn` only provides the context with which the new lookups are polled. It never waits.
@@ -240,7 +240,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
                 }
                 command = self.commands.recv(), if accepts_commands => match command {
                     Some(command) => self.handle_commands(command),
-                    // The reader task has ended without a last command: the peer has disconnected.
+                    // The reader task has exited without a final command: the peer has disconnected.
                     None => return Ok(()),
                 },
                 // The next iteration handles the timeouts other than those of leases.
@@ -260,8 +260,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Whether every request was answered, and every answer was written. Call this after [`Self::fill_batch`], because an
-    /// empty batch only then implies that `short_replies` is empty too.
+    /// Whether every request has a response, and every response has been written. Call this after [`Self::fill_batch`],
+    /// because an empty batch only then implies that `short_replies` is empty too.
     fn is_idle(&self) -> bool {
         self.batch.is_empty()
             && self.found_blocks.is_empty()
@@ -332,8 +332,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Queues a get for its lookups, or refuses its blocks if the connection is overloaded. A get that violates the
-    /// protocol ends the connection.
+    /// Queues a get for its lookups, or refuses its blocks if the connection is overloaded. A get that violates the protocol
+    /// closes the connection.
     fn admit_get(&mut self, job: GetJob) {
         if self.unanswered.request_count() >= OPEN_GETS_MAX {
             self.refuse(Goodbye::new(GoodbyeReason::Overloaded, "too many requests are open"));
@@ -387,8 +387,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Begins to end the connection: drops all requests and all replies that are not in the batch yet, so that `goodbye`
-    /// is sent next.
+    /// Starts closing the connection: drops all requests and all replies that are not in the batch yet, so that `goodbye` is
+    /// sent next.
     fn refuse(&mut self, goodbye: Goodbye) {
         self.queue.clear();
         self.unanswered.clear();
@@ -398,8 +398,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.goodbye = Some(goodbye);
     }
 
-    /// Starts as many lookups as the budget allows: the most urgent gets first, and equally urgent ones in turns, block
-    /// by block.
+    /// Starts as many lookups as the budget allows: the most urgent gets first, and equally urgent ones round-robin, block by
+    /// block.
     fn start_lookups(&mut self, cx: &mut Context<'_>) {
         let now = Instant::now();
         while self.short_replies.len() < RESPONSE_QUEUE_MAX {
@@ -421,8 +421,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             }
 
             let charge = self.budget.charge(payload_bytes_max);
-            // Each lookup is polled once here, so that a hit in memory is answered without waiting for another turn of
-            // the task.
+            // Each lookup is polled once here, so that a memory hit is returned without waiting for the task's next poll.
             let mut lookup = self.lookup(requested, charge);
             match lookup.as_mut().poll(cx) {
                 Poll::Ready(reply) => self.queue_reply(reply),
@@ -442,8 +441,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.service.payload_len(self.namespace, entry.key).unwrap_or(BLOCK_BYTES_MAX)
     }
 
-    /// Returns a future that gets one block from the service, and yields the reply for the client. At the deadline of the
-    /// get, that reply is `DeadlineExceeded`. `charge` is the block's share of the connection's budget.
+    /// Returns a future that gets one block from the service, and yields the reply for the client. At the get's deadline,
+    /// that reply is `DeadlineExceeded`. `charge` is the block's share of the connection's budget.
     fn lookup(&self, requested: RequestedBlock, charge: BudgetCharge) -> ReplyFuture<S::Lease> {
         let service = Arc::clone(&self.service);
         let namespace = self.namespace;
@@ -464,7 +463,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
     /// without a payload go first. Found blocks follow as long as the client has not too many unread bytes.
     fn fill_batch(&mut self) {
         let now = Instant::now();
-        // The incarnation is read after the lookups, so that the client detects a new incarnation that began during the
+        // The incarnation is read after the lookups, so that the client detects a new incarnation that started during the
         // lookups (INV-FENCE).
         let has_replies = !self.short_replies.is_empty() || !self.found_blocks.is_empty();
         let incarnation = if has_replies { self.service.peer_info().incarnation } else { Incarnation(0) };
@@ -506,8 +505,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         leases.wait_for_space_until(found.block.block_len as usize, now)
     }
 
-    /// Appends the answer for one block of a get to the batch, unless the get was cancelled. The answer states
-    /// `incarnation` as that of the node. A block that was found after its deadline is answered with `DeadlineExceeded`.
+    /// Appends the response for one get block to the batch, unless the get was cancelled. The response reports `incarnation`
+    /// as the node's incarnation. A block found after its deadline gets `DeadlineExceeded`.
     fn push_block(&mut self, reply: BlockReply<S::Lease>, incarnation: Incarnation, now: Instant) {
         let BlockReply { requested, mut block, mut payload } = reply;
         let is_awaited = self.unanswered.record_answer(requested.request_id);
@@ -535,8 +534,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
     }
 
-    /// Appends the answer for a block that was found. The bytes reach the client by the first of these means that works:
-    /// a lease on shared memory, a write of the RDMA device, or the stream.
+    /// Appends the response for a hit. The bytes reach the client by the first method that works: a shared memory lease, an
+    /// RDMA write, or the stream.
     fn push_hit(&mut self, requested: &RequestedBlock, block: GetBlock, mut payload: ChargedLease<S::Lease>) {
         let request_id = requested.request_id;
 
@@ -574,8 +573,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         self.batch.push(request_id, &Body::GetBlock(block), Some(payload));
     }
 
-    /// Appends one `PutDone` frame to the batch. It has the answer `first`, and takes the answers for the same put from
-    /// the front of `short_replies`, so that they need no frames of their own.
+    /// Appends one `PutDone` frame to the batch. It holds the response `first`, plus the responses for the same put from the
+    /// front of `short_replies`, so that they need no separate frames.
     fn push_put_done(&mut self, request_id: u64, first: PutEntry) {
         let mut entries = vec![first];
         while entries.len() < CHAIN_BLOCKS_MAX
@@ -587,7 +586,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         }
 
         for entry in &entries {
-            // `Overloaded` is not the final answer for a block, because the client sends the block again.
+            // `Overloaded` is not a block's final response, because the client resends the block.
             if entry.status != BlockStatus::Overloaded {
                 self.traces.record_answer(request_id, entry.status, None);
             }

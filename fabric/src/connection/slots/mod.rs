@@ -1,8 +1,8 @@
-//! Limits for the connections of a listener, for the memory of their requests, and for the CPU time of their handshakes.
+//! Limits on a listener's connections, request memory and handshake CPU time.
 //!
-//! When all slots are in use, a new connection takes the place of another one: of the peer that has most of them, the
-//! connection that has been inactive for longest. An idle client loses nothing, because it connects again when it needs
-//! to. If new connections were refused instead, idle ones could lock out all others (INV-BOUND).
+//! When all slots are in use, a new connection evicts the longest-idle connection from the peer with the most connections. An
+//! idle client loses nothing, because it reconnects when it needs to. If new connections were refused instead, idle ones
+//! could lock out all others (INV-BOUND).
 //!
 //! A connection is *anonymous* until it has authenticated and sent a request. Anonymous ones are evicted first.
 
@@ -25,15 +25,15 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 /// Number of entries for closed connections that a queue tolerates, in addition to twice the number of open
 /// connections.
 const CLOSED_ENTRIES_MAX: usize = 16;
-/// Anonymous connections are evicted first only if they use more than 1/N of the connections or of the memory, where N
-/// is this value. Without this allowance, each new connection would evict the previous one during its handshake.
+/// Anonymous connections are evicted first only if they use more than 1/N of the connections or memory, where N is this
+/// value. Without this allowance, each new connection would evict the previous one during its handshake.
 const ANONYMOUS_DIVISOR: usize = 8;
 /// Peers whose handshakes may use the CPU at the same time.
 const TURNS_MAX: usize = 4;
-/// First pause of a payload that waits for its share of the memory. Releasing memory notifies no waiter, so each one
-/// polls, and doubles its pause every time.
+/// Initial backoff for a payload that waits for its memory share. Releasing memory does not notify waiters, so each one
+/// polls, and doubles its backoff every time.
 const ADMIT_PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Longest pause of a payload that waits for its share of the memory. It limits how long released memory stays unused.
+/// Maximum backoff for a payload that waits for its memory share. It limits how long released memory stays unused.
 const ADMIT_PAUSE_MAX: Duration = ADMIT_PAUSE_MIN.saturating_mul(16);
 /// Shortest time between two searches for slow senders, because a search visits every connection.
 const SEARCH_INTERVAL_US: u64 = 4_000;
@@ -41,7 +41,7 @@ const SEARCH_INTERVAL_US: u64 = 4_000;
 /// connection is never slow.
 const NOT_RECEIVING: u64 = u64::MAX;
 
-/// The connections of one listener.
+/// One listener's connection slots.
 #[derive(Debug)]
 pub struct ConnectionSlots {
     connections_max: usize,
@@ -63,7 +63,7 @@ pub struct ConnectionSlots {
     peers: Mutex<PeerTable>,
 }
 
-/// Who uses a connection.
+/// The peer that a connection is charged to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum ConnectionOwner {
     /// Processes on this host.
@@ -101,14 +101,14 @@ struct PeerUsage {
     turn: Semaphore,
 }
 
-/// The state of one connection, which its slot shares with the table of peers.
+/// One connection's state, shared between its slot and the peer table.
 #[derive(Debug)]
 struct SlotState {
     owner: ConnectionOwner,
     usage: Arc<PeerUsage>,
     opened_at_us: u64,
     active_at_us: AtomicU64,
-    /// Time at which the connection began to wait for a payload, or [`NOT_RECEIVING`].
+    /// Time at which the connection started waiting for a payload, or [`NOT_RECEIVING`].
     receiving_since_us: AtomicU64,
     held_bytes: AtomicUsize,
     is_anonymous: AtomicBool,
@@ -117,14 +117,14 @@ struct SlotState {
     evicted: CancellationToken,
 }
 
-/// The memory that the requests of one peer occupy, and those of all peers.
+/// Request memory in use by one peer, and by all peers.
 #[derive(Clone, Copy)]
 struct MemoryUse {
     peer_bytes: usize,
     all_bytes: usize,
 }
 
-/// The place of one connection. Dropping it gives the place to others.
+/// One connection's slot. Dropping it frees the slot.
 #[derive(Debug)]
 pub struct ConnectionSlot {
     slots: Arc<ConnectionSlots>,
@@ -163,7 +163,7 @@ impl ConnectionSlots {
         })
     }
 
-    /// Returns a slot for a new connection of `owner`. If all slots are in use, another connection is evicted first.
+    /// Returns a slot for a new connection from `owner`. If all slots are in use, another connection is evicted first.
     /// Returns `None` if none can be evicted, because all are permanent.
     pub fn take(self: &Arc<Self>, owner: ConnectionOwner) -> Option<ConnectionSlot> {
         let owner = match owner {
@@ -193,8 +193,8 @@ impl ConnectionSlots {
         self.len() == 0
     }
 
-    /// Evicts connections as long as `is_short_of_memory` returns true, beginning with the peer whose requests occupy
-    /// most memory. Only connections for which `is_candidate` returns true are evicted, so the shortage may remain.
+    /// Evicts connections as long as `is_short_of_memory` returns true, starting with the peer whose requests use the most
+    /// memory. Only connections for which `is_candidate` returns true are evicted, so the shortage may remain.
     fn evict_greediest(
         &self,
         is_short_of_memory: impl Fn() -> bool,
@@ -208,16 +208,16 @@ impl ConnectionSlots {
         }
     }
 
-    /// Stops counting a connection and its memory, and notifies its task, which has to end the connection.
+    /// Stops counting a connection and its memory, and notifies its task, which has to close the connection.
     fn evict(&self, peers: &mut PeerTable, state: &SlotState) {
         peers.close(state);
         state.evicted.cancel();
-        // The task of the connection drops its requests soon. Their memory no longer counts.
+        // The connection's task drops its requests soon. Their memory no longer counts.
         self.release(state, usize::MAX);
     }
 
-    /// Adds `bytes` to the memory of a connection, of its peer and of the listener, without checking a limit. Returns the
-    /// peer's and the listener's totals from before, with which the caller checks the limits.
+    /// Charges `bytes` to a connection, its peer and the listener, without checking a limit. Returns the previous peer and
+    /// listener totals, which the caller checks against the limits.
     fn charge(&self, state: &SlotState, bytes: usize) -> MemoryUse {
         // The connection's counter is updated last, so that a concurrent eviction subtracts from the two totals only what
         // they contain already.
@@ -227,8 +227,8 @@ impl ConnectionSlots {
         MemoryUse { peer_bytes, all_bytes }
     }
 
-    /// Subtracts `bytes` from the memory of a connection, of its peer and of the listener. It subtracts no more than is
-    /// counted for the connection, because an eviction releases the memory before the connection's requests do.
+    /// Subtracts `bytes` from the totals for a connection, its peer and the listener. It subtracts no more than is counted
+    /// for the connection, because an eviction releases the memory before the connection's requests do.
     fn release(&self, state: &SlotState, bytes: usize) {
         let update = state
             .held_bytes
@@ -244,9 +244,9 @@ impl ConnectionSlots {
         self.held_bytes.fetch_sub(released_bytes, Ordering::Relaxed);
     }
 
-    /// Whether a peer may receive a payload of `bytes` while the memory `used` is occupied. After the payload, half as
-    /// much memory must remain free as the peer occupied before. A single peer thus gets about two thirds of the memory,
-    /// and each of many peers gets less.
+    /// Whether a peer may receive a payload of `bytes` while the memory `used` is occupied. After the payload, half as much
+    /// memory must remain free as the peer occupied before. A single peer thus gets about two thirds of the memory, and with
+    /// many peers each gets less.
     ///
     /// *Source*: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998.
     fn is_within_share(&self, bytes: usize, used: MemoryUse) -> bool {
@@ -258,9 +258,9 @@ impl ConnectionSlots {
         used.peer_bytes / 2 + bytes <= free_bytes
     }
 
-    /// Counts a payload of `bytes` for a connection if it is within the peer's share of the memory, and returns whether
-    /// it was counted. To free memory, the call may evict slow senders: connections that have waited longer than `slow`
-    /// for a payload.
+    /// Charges a payload of `bytes` to a connection if it fits within the peer's memory share, and returns whether it was
+    /// charged. To free memory, the call may evict slow senders: connections that have waited longer than `slow` for a
+    /// payload.
     fn try_admit(&self, state: &SlotState, bytes: usize, slow: Duration) -> bool {
         if self.try_charge(state, bytes, usize::MAX) {
             return true;
@@ -329,9 +329,9 @@ impl ConnectionSlots {
         Some(timely.map(|state| state.held()).sum())
     }
 
-    /// Evicts connections that have waited longer than `slow` for a payload, until a payload of `bytes` for the
-    /// connection `waiting` is within its peer's share. `peer_bytes` is the memory that counts against that share. Peers
-    /// that occupy less memory than the peer of `waiting` keep their connections.
+    /// Evicts connections that have waited longer than `slow` for a payload, until a payload of `bytes` for the connection
+    /// `waiting` is within its peer's share. `peer_bytes` is the memory that counts against that share. Peers that occupy
+    /// less memory than `waiting`'s peer keep their connections.
     fn evict_slow_senders(&self, waiting: &SlotState, bytes: usize, peer_bytes: usize, slow: Duration) {
         let is_short_of_memory =
             || !self.is_within_share(bytes, MemoryUse { peer_bytes, all_bytes: self.held() });
@@ -370,8 +370,8 @@ impl MemoryUse {
     }
 }
 
-/// Returns the address under which a peer's connections are counted: an IPv4 address itself, or the /64 prefix of an IPv6
-/// address, because one host can use all addresses of that prefix.
+/// Returns the address under which a peer's connections are counted: an IPv4 address itself, or an IPv6 address's /64 prefix,
+/// because one host can use all addresses in that prefix.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -411,7 +411,7 @@ impl SlotState {
         self.held_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the bytes that the requests of all connections of this connection's peer occupy.
+    /// Returns the request memory, in bytes, that this connection's peer holds across all its connections.
     fn peer_held(&self) -> usize {
         self.usage.held_bytes.load(Ordering::Relaxed)
     }
@@ -526,9 +526,9 @@ impl PeerConnections {
         self.queue.iter().any(|state| state.is_evictable())
     }
 
-    /// Returns the peer's connection that was inactive for longest, or `None` if all are permanent. The search is exact,
-    /// because an approximation such as CLOCK would evict the oldest connections during a wave of new clients, and those
-    /// carry the heartbeats of nodes.
+    /// Returns the peer's longest-idle connection, or `None` if all are permanent. The search is exact, because an
+    /// approximation such as CLOCK would evict the oldest connections during a wave of new clients, and those carry node
+    /// heartbeats.
     fn least_active(&self) -> Option<Arc<SlotState>> {
         let evictable = self.queue.iter().filter(|state| state.is_evictable());
         evictable.min_by_key(|state| state.active_at_us()).cloned()
@@ -536,12 +536,12 @@ impl PeerConnections {
 }
 
 impl ConnectionSlot {
-    /// Counts the connection against the limits of `owner` from now on, such as the tenant that its certificate names.
-    /// The connection counts as anonymous until the next [`Self::confirm`].
+    /// Counts the connection against `owner`'s limits from now on. The owner may be, for example, the tenant that the
+    /// certificate names. The connection counts as anonymous until the next [`Self::confirm`].
     pub fn set_owner(&mut self, owner: ConnectionOwner) {
         let now_us = self.slots.now_us();
         let mut peers = self.slots.peers.lock();
-        // A connection that was just evicted must end. A new state would lose the notification.
+        // A connection that was just evicted must close. A new state would lose the notification.
         if !self.state.evicted.is_cancelled() {
             peers.close(&self.state);
             self.state = peers.open(owner, now_us);
@@ -558,8 +558,8 @@ impl ConnectionSlot {
 
     /// Runs CPU-intensive `work` for a peer that has not authenticated, such as a TLS handshake, and returns its output.
     ///
-    /// Each poll of `work` needs a turn. A peer has one turn at a time, and a few peers have turns at once. A flood of
-    /// handshakes therefore delays the flooding peer, and other peers by only one poll.
+    /// Each poll of `work` needs a permit. A peer holds one permit at a time, and only a few peers hold permits concurrently.
+    /// A handshake flood therefore delays the flooding peer, and other peers by only one poll.
     pub async fn in_turns<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
@@ -579,17 +579,17 @@ impl ConnectionSlot {
         }
     }
 
-    /// Records that the peer uses the connection.
+    /// Records peer activity on the connection.
     pub fn record_activity(&self) {
         self.state.active_at_us.store(self.slots.now_us(), Ordering::Relaxed);
     }
 
-    /// Time since the peer used the connection.
+    /// Time since the peer last used the connection.
     pub fn inactive_for(&self) -> Duration {
         self.slots.elapsed_since(&self.state.active_at_us)
     }
 
-    /// Returns whether requests of this connection occupy memory now. It is always true for a permanent connection, whose
+    /// Returns whether requests on this connection occupy memory now. It is always true for a permanent connection, whose
     /// memory is not counted.
     pub fn has_requests(&self) -> bool {
         self.state.held() > 0 || self.state.is_permanent()
@@ -602,26 +602,26 @@ impl ConnectionSlot {
         self.state.is_permanent.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until another connection has taken the place of this one, which must end.
+    /// Waits until this connection is evicted, after which it must close.
     pub fn evicted(&self) -> WaitForCancellationFuture<'_> {
         self.state.evicted.cancelled()
     }
 
-    /// Whether another connection has taken the place of this one.
+    /// Whether this connection has been evicted.
     pub fn is_evicted(&self) -> bool {
         self.state.evicted.is_cancelled()
     }
 
-    /// Charges `bytes` of request memory to this connection. If all connections together exceed the limit, connections
-    /// of the peer that uses the most are evicted, possibly including this connection.
+    /// Charges `bytes` of request memory to this connection. If all connections together exceed the limit, connections from
+    /// the peer that uses the most are evicted, possibly including this connection.
     pub fn hold(self: &Arc<Self>, bytes: usize) -> HeldBytes {
         let mut held = HeldBytes { slot: Arc::clone(self), bytes: 0, overtaking_bytes: 0 };
         held.grow(bytes);
         held
     }
 
-    /// Waits until a payload of `bytes` is within the peer's share of the memory, and counts it until the result is
-    /// dropped. Later payloads leave enough memory for the oldest waiting one, so that it does not starve.
+    /// Waits until a payload of `bytes` is within the peer's memory share, and counts it until the result is dropped. Later
+    /// payloads leave enough memory for the oldest waiting one, so that it does not starve.
     ///
     /// To free memory, the call evicts connections that have waited longer than `slow` for their payload, unless their
     /// peer occupies less memory than this connection's peer.
@@ -652,9 +652,8 @@ impl ConnectionSlot {
         }
     }
 
-    /// Records that the connection begins to wait for the bytes of an [admitted](Self::admit) payload. If that takes too
-    /// long, other connections may evict this one as a slow sender. The wait ends when the connection occupies no memory
-    /// any more.
+    /// Records that the connection starts waiting for an [admitted](Self::admit) payload. If that takes too long, other
+    /// connections may evict this one as a slow sender. The wait ends when the connection no longer holds any memory.
     pub fn start_receiving(&self) {
         self.state.receiving_since_us.fetch_min(self.slots.now_us(), Ordering::Relaxed);
     }
@@ -673,7 +672,7 @@ impl HeldBytes {
     pub fn grow(&mut self, bytes: usize) {
         let slots = &self.slot.slots;
         let state = &self.slot.state;
-        // An evicted connection ends soon, and must not cause the eviction of others.
+        // An evicted connection closes soon, and must not cause other evictions.
         if state.is_permanent() || state.evicted.is_cancelled() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Connections over RDMA: frames over a reliable connection between the devices of two hosts.
+//! Connections over RDMA: frames over a reliable connection between two hosts' devices.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -27,9 +27,9 @@ use crate::service::BlockService;
 use crate::shm::Arena;
 use crate::topology::Locality;
 
-/// Serves blocks on `listener` until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
+/// Serves blocks on `listener` until `shutdown` is cancelled, then shuts down like [`crate::serve_tcp`].
 ///
-/// *Cancel safety*: dropping the future ends all connections. Their devices may take a moment to finish.
+/// *Cancel safety*: dropping the future closes all connections. Their devices may take a moment to finish.
 pub async fn serve_rdma<S: BlockService>(
     listener: RdmaListener,
     service: Arc<S>,
@@ -113,8 +113,8 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         let (input, output) = split(&channel);
         let rdma = Some(RdmaTransfers::new(&channel));
 
-        // The connection runs on threads of the device's NUMA node. A thread prefers the memory of its own NUMA node, so
-        // the slots that the device fills for puts are near the device.
+        // The connection runs on threads in the device's NUMA node. A thread prefers memory on its local NUMA node, so the
+        // slots that the device fills for puts are near the device.
         let numa_node = channel.locality().numa_node_number();
         let runtime = numa_node.and_then(|number| service.runtime_on(number));
         let channel_runtime = runtime.clone().unwrap_or_else(Handle::current);
@@ -130,8 +130,8 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
 }
 
 impl Connection {
-    /// Connects to `addr` (`host:port`) by RDMA and performs the handshake. `from` is the IP address or the GID of the
-    /// device to use; `None` selects the best device for this address.
+    /// Connects to `addr` (`host:port`) by RDMA and performs the handshake. `from` is the IP address or GID of the device to
+    /// use; `None` selects the best device for this address.
     ///
     /// # Errors
     /// [`ConnectError`]; its kind states whether to retry, re-route or stop. After [`ConnectError::NoRdma`] the node
@@ -180,14 +180,14 @@ async fn open_channel(
     let memory = options.memory.clone();
     tasks.spawn(async move {
         channel.run().await;
-        // The channel may have ended because its device was removed.
+        // The channel may have closed because its device was removed.
         tokio::task::spawn_blocking(move || memory.release_removed_devices());
     });
     Ok(RawConnection { input, output, address: Some(address), memory: pending, tasks })
 }
 
 /// Returns the address of the local RDMA device from which a client best reaches the node at `address`. `gpus` are the
-/// locations of the client's GPUs. Returns `None` if the system's routes are to decide.
+/// client's GPU locations. Returns `None` to leave the choice to the system's routing table.
 fn best_source(address: SocketAddr, gpus: &[Locality]) -> Option<IpAddr> {
     let routes = RdmaDevices::Auto.routes(&address.to_string(), gpus, 0);
     routes.ordered.first()?.from
@@ -209,7 +209,7 @@ impl From<RdmaConnectError> for ConnectError {
 /// The half that is read.
 pub(crate) struct RdmaReadHalf(Arc<RdmaChannel>);
 
-/// The half that is written. Dropping it ends the stream.
+/// The write half. Dropping it closes the stream.
 pub(crate) struct RdmaWriteHalf(Arc<RdmaChannel>);
 
 /// Returns the two halves of a new channel.

@@ -23,11 +23,11 @@ use crate::service::BlockService;
 use crate::shm::{ClientListener, ClientSocket, ShmOffer, ShmQuotas, ShmRequest, handshake};
 use crate::topology::{Locality, NumaNode};
 
-/// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
+/// Serves blocks to processes on this host until `shutdown` is cancelled, then shuts down like [`crate::serve_tcp`].
 ///
-/// If the service has no [`crate::Arena`] to share, connections without TLS end in the handshake.
+/// If the service has no [`crate::Arena`] to share, connections without TLS close during the handshake.
 ///
-/// *Cancel safety*: dropping the future ends all connections at once.
+/// *Cancel safety*: dropping the future closes all connections immediately.
 pub async fn serve_shm<S: BlockService>(
     listener: UnixListener,
     service: Arc<S>,
@@ -108,7 +108,7 @@ impl Connection {
             let (input, output) = split(&stream);
             let memory = PendingMemory::Shm(ShmRequest::new(Arc::clone(&stream)));
 
-            // The node is to serve this connection on the NUMA node of the client's GPU, or else on that of this thread.
+            // The node should serve this connection on the NUMA node of the client's GPU, or else on this thread's NUMA node.
             let gpu_numa_node = options.memory.gpu_locality().and_then(Locality::numa_node_number);
             handshake::send_preface(&stream, gpu_numa_node.or_else(NumaNode::current_number)).await?;
             Ok(RawConnection { input, output, address: None, memory, tasks: TaskTracker::new() })
@@ -117,7 +117,7 @@ impl Connection {
     }
 }
 
-/// Returns the two halves of a socket. Those of tokio would not do, because the exchange of descriptors needs the socket too.
+/// Splits a socket into two halves. tokio's halves are unsuitable, because the descriptor exchange also needs the socket.
 fn split<T: AsFd>(socket: &Arc<T>) -> (Arc<T>, UnixWriteHalf<T>) {
     (Arc::clone(socket), UnixWriteHalf(Arc::clone(socket)))
 }
@@ -145,7 +145,7 @@ impl ReadHalf for Arc<ClientSocket> {
     }
 }
 
-/// The half that is written. Dropping it ends the stream.
+/// The write half. Dropping it closes the stream.
 struct UnixWriteHalf<T: AsFd>(Arc<T>);
 
 impl<T: AsFd + Borrow<UnixStream> + Send + Sync + 'static> WriteHalf for UnixWriteHalf<T> {
@@ -160,7 +160,7 @@ impl<T: AsFd + Borrow<UnixStream> + Send + Sync + 'static> WriteHalf for UnixWri
 
 impl<T: AsFd> Drop for UnixWriteHalf<T> {
     fn drop(&mut self) {
-        // The call fails only if the connection has ended already.
+        // The call fails only if the connection is already closed.
         let _has_ended = SockRef::from(&*self.0).shutdown(Shutdown::Write);
     }
 }

@@ -1,7 +1,7 @@
 //! TCP connections, for clients on other hosts and between nodes.
 //!
-//! The server writes payloads directly from their leases. The client copies them once, while it computes their
-//! checksum. Headers share the system calls of the payloads.
+//! The server writes payloads directly from their leases. The client copies them once, while it computes their checksum.
+//! Headers share system calls with the payloads.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,10 +20,10 @@ use crate::connection::{
 use crate::service::BlockService;
 use tokio_util::task::TaskTracker;
 
-/// Serves blocks on `listener` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
-/// goodbye to each client, and returns when every connection has ended.
+/// Serves blocks on `listener` until `shutdown` is cancelled. Then it finishes the requests in flight, sends a goodbye to
+/// each client, and returns when every connection has closed.
 ///
-/// *Cancel safety*: dropping the future ends all connections at once.
+/// *Cancel safety*: dropping the future closes all connections immediately.
 pub async fn serve_tcp<S: BlockService>(listener: TcpListener, service: Arc<S>, shutdown: CancellationToken) {
     serve_tcp_with_timeouts(listener, service, shutdown, ConnectionTimeouts::default()).await;
 }

@@ -1,4 +1,4 @@
-//! The host's part of the crc32 that the kernel computes: its tables, and the factors that combine its chunks. Pure.
+//! Host-side support for the GPU kernel's crc32: lookup tables, and the factors that combine chunks. This module does no I/O.
 //!
 //! A CRC is a polynomial over GF(2) modulo the generator, with the coefficient of x^0 in the highest bit. Appending `n`
 //! zero bytes to a message multiplies its CRC by x^(8n).
@@ -24,8 +24,8 @@ const ORDER: i64 = u32::MAX as i64;
 /// Computes the lookup tables with which the GPU kernel calculates a crc32. The kernel reads a block in rows of
 /// [`ROW_BYTES`], and each thread handles the same 16 bytes of every row.
 ///
-/// *Shapes*: little-endian words. First comes a table of 256 words for each of a thread's 16 bytes, and then one word for
-/// each thread.
+/// *Shapes*: little-endian words. First comes a 256-word table for each of a thread's 16 bytes, and then one word for each
+/// thread.
 pub(super) fn kernel_tables() -> Vec<u8> {
     let mut tables = Vec::new();
 
@@ -38,7 +38,7 @@ pub(super) fn kernel_tables() -> Vec<u8> {
         }
     }
 
-    // These factors move the CRC of each thread from its position back to the start of the row.
+    // These factors move each thread's CRC from its position back to the start of the row.
     for thread in 0..GROUP_THREADS {
         let offset_in_row = (thread * VECTOR_BYTES) as i64;
         tables.extend(shift_factor(-offset_in_row).to_le_bytes());
@@ -52,9 +52,8 @@ pub(super) fn initial_sum(len: usize) -> u32 {
     !multiply(shift_factor(len as i64), u32::MAX)
 }
 
-/// Fills `factors` with one factor for each chunk of `chunk_bytes` in a block of `len` bytes. The kernel multiplies the
-/// CRC of each chunk by its factor, which accounts for the bytes after the chunk. The XOR of these products is the CRC of
-/// the block.
+/// Fills `factors` with one factor per `chunk_bytes` chunk in a `len`-byte block. The kernel multiplies each chunk's CRC by
+/// its factor, which accounts for the bytes after the chunk. The XOR of these products is the block's CRC.
 pub(super) fn write_chunk_factors(factors: &mut [u32], chunk_bytes: usize, len: usize) {
     // The kernel pads the last chunk with zeros. The factor of that chunk has a negative exponent, which removes the
     // padding.
@@ -85,8 +84,7 @@ fn shift_factor(bytes: i64) -> u32 {
     power
 }
 
-/// Multiplies two polynomials over GF(2) modulo the generator of crc32. The highest bit of each is the coefficient of
-/// x^0.
+/// Multiplies two polynomials over GF(2) modulo the crc32 generator. In each, the highest bit is the coefficient of x^0.
 fn multiply(factor: u32, mut value: u32) -> u32 {
     let mut product = 0;
     for degree in 0..u32::BITS {

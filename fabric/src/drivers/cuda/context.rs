@@ -113,7 +113,7 @@ impl Context {
         check("cuFlushGPUDirectRDMAWrites", unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) })
     }
 
-    /// Returns the name that the manufacturer gave the GPU.
+    /// Returns the GPU's product name.
     pub(crate) fn name(&self) -> String {
         // SAFETY: `cuDeviceGetName` needs a buffer of `len` bytes, which `read_text` passes, and ends the name with a zero.
         let name = read_text(|buffer, len| unsafe { sys::cuDeviceGetName(buffer, len, self.device) });

@@ -1,9 +1,9 @@
-//! Errors of a GPU, its driver or its memory.
+//! GPU, driver and GPU memory errors.
 
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{Classified, ErrorKind};
 
-/// Why an operation on a GPU failed.
+/// Why a GPU operation failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GpuError {
     /// The library of the CUDA driver is not installed.
@@ -16,13 +16,13 @@ pub enum GpuError {
         "libcuda.so.1 is the toolkit's stub: remove its `stubs` directory from LD_LIBRARY_PATH, and install a CUDA driver"
     )]
     StubDriver,
-    /// The library with the driver's name lacks a function that every supported driver has.
+    /// The library with the driver's name is missing a function that every supported driver has.
     #[error("libcuda.so.1 does not have the function {function}: install a driver for CUDA 11.8 or newer")]
     IncompleteDriver {
         /// The name of the function.
         function: &'static str,
     },
-    /// The driver lacks functions that the transport calls.
+    /// The driver is missing functions that the transport calls.
     #[error(
         "the CUDA driver has the version {version}, which is too old: install one for CUDA 11.8 or newer"
     )]
@@ -61,7 +61,7 @@ pub enum GpuError {
     /// The memory is shorter than the requested range.
     #[error("{wanted} bytes were requested of {len} bytes of GPU memory")]
     TooSmall {
-        /// Bytes from the start of the region to the end of the range.
+        /// The range's end offset within the region, in bytes.
         wanted: usize,
         /// Length of the region in bytes.
         len: usize,

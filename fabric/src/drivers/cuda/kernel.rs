@@ -1,4 +1,4 @@
-//! The GPU kernel that copies a block to or from its pieces and computes its checksum, and the memory of its launches.
+//! The GPU kernel that copies a block to or from its pieces and computes its checksum, and its launch memory.
 //!
 //! `move_block.cu` is its source, and declares the same structures.
 
@@ -15,14 +15,14 @@ use super::stream::Stream;
 use super::{check, sys};
 use crate::drivers::range_pool::{PoolRange, RangePool};
 
-/// Limit for the groups of threads of one launch. That many are several times faster than the bus, and take a few
-/// percent of the threads of a data center GPU.
+/// Maximum number of thread groups per launch. This many groups are several times faster than the bus, and use a few percent
+/// of a data center GPU's threads.
 const GROUPS_MAX: usize = 64;
 /// A group handles at least this many bytes of a longer block, because it first copies 16 KiB of tables.
 const CHUNK_BYTES_MIN: usize = 64 << 10;
-/// Memory for the launches of one direction, on the host and on the GPU. A segment of Llama-70B needs 24 KiB.
+/// Launch memory per direction, on the host and on the GPU. A Llama-70B segment needs 24 KiB.
 const LAUNCH_MEMORY_BYTES: usize = 8 << 20;
-/// Limit for the pieces of a block. They take at most half of the memory for launches.
+/// Maximum number of pieces per block. They use at most half the launch memory.
 pub(crate) const PIECES_MAX: usize = LAUNCH_MEMORY_BYTES / 2 / size_of::<Piece>();
 
 /// Direction of a launch.
@@ -30,7 +30,7 @@ pub(crate) const PIECES_MAX: usize = LAUNCH_MEMORY_BYTES / 2 / size_of::<Piece>(
 pub(crate) enum Direction {
     /// From contiguous memory to the pieces.
     Scatter,
-    /// As `Scatter`, but the pieces end as zeros unless the block has this checksum.
+    /// Like `Scatter`, but the pieces are zeroed unless the block has this checksum.
     ScatterVerified { crc32: u32 },
     /// From the pieces to contiguous memory.
     Gather,
@@ -210,11 +210,11 @@ impl LaunchMemory {
         }))
     }
 
-    /// Allocates and writes the description of one kernel launch in host memory: a header for the checksum, and the
-    /// `pieces` of a block of `len` bytes. The block has at least one byte, and the pieces must cover it.
+    /// Allocates and writes one kernel launch descriptor in host memory: a header for the checksum, and the `pieces` of a
+    /// `len`-byte block. The block has at least one byte, and the pieces must cover it.
     ///
-    /// `take` allocates the memory for the description from the given pool, so the caller decides whether to wait for it.
-    /// The result is `None` if `take` fails.
+    /// `take` allocates the descriptor's memory from the given pool, so the caller decides whether to wait for it. The result
+    /// is `None` if `take` fails.
     pub(crate) fn prepare(
         self: &Arc<Self>,
         pieces: &[Piece],
@@ -260,8 +260,8 @@ pub(crate) struct Launch {
 }
 
 impl Launch {
-    /// Submits the copy of the header and the list of pieces to the GPU, where the kernel reads them. The call does not
-    /// wait for the copy. The context must be current.
+    /// Submits a copy of the header and the piece list to the GPU, where the kernel reads them. The call does not wait for
+    /// the copy. The context must be current.
     ///
     /// # Safety
     /// The launch exists until the stream has completed the copy.
@@ -277,16 +277,15 @@ impl Launch {
         unsafe { self.host_header().cast::<u32>().read_volatile() }
     }
 
-    /// Returns the size of the chunk of the block that each group of GPU threads handles. The block is divided evenly
-    /// among at most [`GROUPS_MAX`] groups. A chunk consists of whole rows, and has at least [`CHUNK_BYTES_MIN`] unless
-    /// the block is shorter.
+    /// Returns the chunk size that each GPU thread group handles. The block is divided evenly among at most [`GROUPS_MAX`]
+    /// groups. A chunk consists of whole rows, and has at least [`CHUNK_BYTES_MIN`] unless the block is shorter.
     fn chunk_bytes(&self) -> usize {
         let even_share_bytes = self.len.div_ceil(GROUPS_MAX);
         let wanted_bytes = even_share_bytes.max(CHUNK_BYTES_MIN);
         wanted_bytes.min(self.len).next_multiple_of(ROW_BYTES)
     }
 
-    /// Returns the number of groups of threads, which is at most [`GROUPS_MAX`].
+    /// Returns the number of thread groups, which is at most [`GROUPS_MAX`].
     fn group_count(&self) -> usize {
         self.len.div_ceil(self.chunk_bytes())
     }

@@ -1,4 +1,4 @@
-//! Safe wrappers of the CUDA driver API.
+//! Safe wrappers for the CUDA driver API.
 //!
 //! The driver's library is loaded when a GPU is first opened. Without it, that call fails and everything else works.
 //!

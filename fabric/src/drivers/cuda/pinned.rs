@@ -1,7 +1,7 @@
 //! Host memory that the GPU can access directly, because its pages are pinned.
 //!
-//! Pinning blocks the engine's calls of the driver for 0.1 to 0.2 s for each GB. Memory is therefore pinned only when a GPU
-//! is opened or attached, and the arena of a node never is (docs/internals/fabric.md).
+//! Pinning blocks the engine's driver calls for 0.1 to 0.2 s per GB. Memory is therefore pinned only when a GPU is opened or
+//! attached, and a node's arena never is (docs/internals/fabric.md).
 
 use std::ptr::{self, NonNull};
 use std::sync::Arc;

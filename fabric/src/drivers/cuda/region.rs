@@ -33,12 +33,12 @@ impl DeviceRegion {
         Ok(Self { context: Arc::clone(context), address, len, owner: None })
     }
 
-    /// Wraps `len` bytes at `address` that an engine in this process has allocated, after verifying that they are memory
-    /// of this GPU. The region never frees the memory, but drops `owner` when it is dropped itself.
+    /// Wraps `len` bytes at `address` that an engine in this process has allocated, after verifying that they are in this
+    /// GPU's memory. The region never frees the memory, but drops `owner` when it is dropped itself.
     ///
     /// # Safety
-    /// The memory stays allocated until `owner` is dropped. Afterwards the driver may use its addresses for other
-    /// memory, also of the host.
+    /// The memory stays allocated until `owner` is dropped. Afterwards the driver may use its addresses for other memory,
+    /// including host memory.
     pub(crate) unsafe fn adopt(
         context: &Arc<Context>,
         address: u64,
@@ -97,7 +97,7 @@ impl DeviceRegion {
     /// consist of whole pages.
     pub(crate) fn dmabuf(&self) -> Result<OwnedFd, GpuError> {
         let _entered = self.context.enter()?;
-        // Drivers without this property lack the function as well, and calling it would end the process.
+        // Drivers without this attribute do not have the function either, and calling it would terminate the process.
         if self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED) == 0 {
             return Err(GpuError::NoDmabuf { code: "the GPU does not support dma-buf".to_owned() });
         }

@@ -1,4 +1,4 @@
-//! Queues of work that the device executes in order, and events that report its completion.
+//! CUDA streams, which the device executes in order, and the events that report their completion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,14 +41,14 @@ impl Stream {
         Ok(Self { context: Arc::clone(context), raw, is_own: true })
     }
 
-    /// Wraps a stream that the engine owns. `number` is the driver's handle of the stream. Dropping the result does not
-    /// destroy the stream.
+    /// Wraps a stream that the engine owns. `number` is the driver's stream handle. Dropping the result does not destroy the
+    /// stream.
     ///
-    /// *Errors*: `Capturing` if the engine is capturing a CUDA graph in the stream, because work in that stream, or after
-    /// it, would become a part of the graph.
+    /// *Errors*: `Capturing` if the engine is capturing a CUDA graph in the stream, because work in that stream, or after it,
+    /// would become part of the graph.
     ///
     /// # Safety
-    /// The number belongs to a predefined stream of the driver, or to a stream of this context that outlives the result.
+    /// The number belongs to a predefined driver stream, or to a stream in this context that outlives the result.
     pub(crate) unsafe fn of_engine(context: &Arc<Context>, number: u64) -> Result<Self, GpuError> {
         let raw = ptr::with_exposed_provenance_mut(number as usize);
         // The status is read as a number, because the enum cannot hold a value that a newer driver adds.
@@ -108,8 +108,8 @@ impl Stream {
         Ok(event)
     }
 
-    /// Blocks the thread until the GPU has finished all work of this stream. The call fails only if the context has
-    /// failed, and the GPU then no longer uses any memory.
+    /// Blocks the thread until the GPU has finished all work in this stream. The call fails only if the context has failed,
+    /// and the GPU then no longer uses any memory.
     pub(crate) fn synchronize(&self) -> Result<(), GpuError> {
         // SAFETY: `cuStreamSynchronize` needs an existing stream.
         check("cuStreamSynchronize", unsafe { sys::cuStreamSynchronize(self.raw) })

@@ -1,7 +1,7 @@
-//! The driver's library, and the functions and types of it that this crate uses.
+//! The CUDA driver library, and the functions and types that this crate uses.
 //!
-//! The library is loaded by the name `libcuda.so.1`, as the engine's CUDA runtime does. The loader of `cudarc` is not
-//! used, because it prefers `libcuda.so`, which in many images is the toolkit's stub.
+//! The library is loaded by the name `libcuda.so.1`, as the engine's CUDA runtime does. The `cudarc` loader is not used,
+//! because it prefers `libcuda.so`, which in many images is the toolkit's stub.
 #![allow(non_snake_case, reason = "the functions have the names of the driver API")]
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
@@ -33,8 +33,8 @@ pub(super) fn load() -> Result<(), GpuError> {
     // SAFETY: `Library::new` runs the initialisation code of the library, which the driver permits at any time.
     let library = unsafe { Library::new(LIBRARY_NAME) }.map_err(|_| GpuError::NoDriver)?;
 
-    // The version is checked first, so that an old driver is reported as such and not by a function that it lacks.
-    // SAFETY: `find` needs the type of the function, which `cuda.h` declares in this way.
+    // The version is checked first, so that an old driver is reported as such and not as a missing function. SAFETY: `find`
+    // needs the function's type, which `cuda.h` declares in this way.
     let read_version: unsafe extern "C" fn(*mut c_int) -> CUresult =
         unsafe { find(&library, "cuDriverGetVersion") }?;
     let mut version = 0;
@@ -51,10 +51,10 @@ pub(super) fn load() -> Result<(), GpuError> {
     Ok(())
 }
 
-/// Returns a function of the library.
+/// Looks up a function in the library.
 ///
 /// # Safety
-/// `F` is the type of the function, and the result is not called after the library was dropped.
+/// `F` is the function's type, and the result is not called after the library is dropped.
 unsafe fn find<F: Copy>(library: &Library, function: &'static str) -> Result<F, GpuError> {
     // SAFETY: `get` needs the type of the function, which the caller guarantees.
     match unsafe { library.get::<F>(function) } {
@@ -63,7 +63,7 @@ unsafe fn find<F: Copy>(library: &Library, function: &'static str) -> Result<F, 
     }
 }
 
-/// The result code of a driver function. The enum of `cudarc` cannot hold the codes that a newer driver adds.
+/// A driver function's result code. The `cudarc` enum cannot hold the codes that a newer driver adds.
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct CUresult(c_uint);
@@ -101,7 +101,7 @@ result_codes! {
     CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED, CUDA_ERROR_UNKNOWN,
 }
 
-/// Defines `DriverFunctions` with the address of each function, and a function of the same name that calls it.
+/// Defines `DriverFunctions` with each function's address, and a wrapper with the same name that calls it.
 macro_rules! driver_functions {
     ($($name:ident($($argument:ident: $type:ty),*);)*) => {
         struct DriverFunctions {

@@ -1,6 +1,6 @@
-//! Addresses in the forms of the connection manager: IP addresses, and the GIDs of InfiniBand ports.
+//! Connection manager address formats: IP addresses and InfiniBand port GIDs.
 //!
-//! The rest of the crate keeps a GID as an IPv6 address. A connection uses GIDs if its local address is the GID of a port.
+//! The rest of the crate stores a GID as an IPv6 address. A connection uses GIDs if its local address is a port's GID.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -18,7 +18,7 @@ pub(super) enum CmAddress {
     Gid(GidAddress),
 }
 
-/// `struct sockaddr_ib` of infiniband/ib.h, which the binding lacks. All numbers but the family are big-endian.
+/// `struct sockaddr_ib` from infiniband/ib.h, which is missing from the binding. All numbers but the family are big-endian.
 #[repr(C)]
 pub(super) struct GidAddress {
     family: libc::sa_family_t,
@@ -32,9 +32,9 @@ pub(super) struct GidAddress {
 }
 
 impl CmAddress {
-    /// Converts `address`, which belongs to either end of a connection, to the form that the connection manager takes.
-    /// `local` is the address of the local end. If that is the GID of an InfiniBand port, `address` is a GID too, and
-    /// otherwise an IP address.
+    /// Converts `address`, which belongs to either connection endpoint, to the form that the connection manager takes.
+    /// `local` is the local address. If that is an InfiniBand port's GID, `address` is a GID too, and otherwise an IP
+    /// address.
     pub(super) fn new(address: SocketAddr, local: Option<SocketAddr>) -> Self {
         // Only a connection from a GID has a partition key.
         let Some(partition_key) = local.and_then(|local| partition_key_of(local.ip())) else {
@@ -85,7 +85,7 @@ pub(super) fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAd
 }
 
 /// Returns the partition key of the local InfiniBand port whose GID is `address`. Returns `None` if the address is not a
-/// GID of this host.
+/// local GID.
 fn partition_key_of(address: IpAddr) -> Option<u16> {
     let IpAddr::V6(wanted) = address else { return None };
     match RdmaPort::with_address(address)?.link_layer {

@@ -1,8 +1,8 @@
 //! Enhanced connection establishment (ECE), with which two NICs agree on their vendor's options, such as congestion control
 //! and adaptive routing.
 //!
-//! The connection manager negotiates them for the queue pairs that it owns, and thus at the end that accepts. These functions
-//! do it for the end that connects. A connection that fails to negotiate has no options, and works all the same.
+//! The connection manager negotiates them for the queue pairs that it owns, and thus on the accepting side. These functions
+//! do it for the connecting side. A connection that fails to negotiate has no options, but still works.
 //!
 //! *Source*: rdma_set_local_ece(3), rdma_get_remote_ece(3), ibv_set_ece(3).
 

@@ -1,4 +1,4 @@
-//! The RDMA connection manager: identifiers of connections, and their events.
+//! The RDMA connection manager: connection ids and their events.
 
 use std::io;
 use std::mem::zeroed;
@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 use super::address::{AF_IB, CmAddress, socket_address};
 use super::{VerbsError, check_errno, check_pointer, set_nonblocking};
 
-/// An option of an id, as `rdma_set_option` names it. The binding lacks these numbers of rdma_cma.h.
+/// A connection id option, as `rdma_set_option` names it. These constants from rdma_cma.h are missing from the binding.
 #[derive(Clone, Copy)]
 struct CmOption {
     level: libc::c_int,
@@ -31,10 +31,10 @@ const PATH_FLAGS: u32 = 0b10_1011;
 const PATH_EXACTLY: u8 = 2 << 6;
 /// The bit of a path record which states that the path also leads back.
 const PATH_REVERSIBLE: u8 = 1 << 7;
-/// Zeros before the private data of a request to a GID. The kernels of both ends treat these bytes as their header for IP
-/// addresses: one overwrites its version, and the other drops a request that seems to name an IP address.
+/// Zeros before the private data of a request to a GID. Both kernels treat these bytes as their header for IP addresses: one
+/// overwrites its version, and the other drops a request that seems to name an IP address.
 ///
-/// *Source*: `cma_format_hdr` and `cma_save_ip_info` in drivers/infiniband/core/cma.c of the kernel.
+/// *Source*: `cma_format_hdr` and `cma_save_ip_info` in the kernel's drivers/infiniband/core/cma.c.
 const GID_REQUEST_HEADER_BYTES: usize = 36;
 
 struct RawEventChannel(NonNull<sys::rdma_event_channel>);
@@ -71,17 +71,17 @@ pub(crate) enum CmEvent {
     RouteResolved,
     /// A peer requests a connection from a listening id, with this private data.
     ConnectionRequest(CmId, Vec<u8>),
-    /// The peer has accepted the connection, with this private data. This end has yet to establish it.
+    /// The peer has accepted the connection, with this private data. The local side has yet to establish it.
     Response(Vec<u8>),
     /// The connection is established. A client on iWARP receives no response before, and finds the private data here.
     Established(Vec<u8>),
     /// The peer refused the connection, with this private data.
     Rejected(Vec<u8>),
-    /// The peer, or its kernel, has ended the connection.
+    /// The peer, or its kernel, has closed the connection.
     Disconnected,
     /// The device of this id was removed.
     DeviceRemoved(CmIdKey),
-    /// The peer could not be reached, or no longer can.
+    /// The peer is unreachable, or has become unreachable.
     Failed(io::Error),
     /// An event that needs no action.
     Other,
@@ -95,8 +95,8 @@ impl CmEventChannel {
         // SAFETY: `rdma_create_event_channel` has no conditions.
         let raw = unsafe { sys::rdma_create_event_channel() };
         let channel = check_pointer("rdma_create_event_channel", raw).map_err(|error| match error {
-            // The binding fails in this way if the library was not found. This call precedes all others, for which the
-            // same number means that a device lacks a feature.
+            // The binding fails in this way if the library was not found. This call precedes all others, for which the same
+            // error number means that a device does not support a feature.
             VerbsError::Call { source, .. } if source.raw_os_error() == Some(libc::EOPNOTSUPP) => {
                 VerbsError::NotInstalled
             }
@@ -205,7 +205,7 @@ fn private_data(event: &sys::rdma_cm_event) -> Vec<u8> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CmIdKey(usize);
 
-/// One end of a connection in any state, or a listener.
+/// A connection endpoint in any state, or a listener.
 pub(crate) struct CmId {
     pub(super) raw: NonNull<sys::rdma_cm_id>,
     events: Arc<CmEventChannel>,
@@ -318,7 +318,7 @@ impl CmId {
     /// Gives this id the InfiniBand route of the id `resolved`, but with `service_level`. Both ids must lead to the same
     /// address. The call replaces [`CmId::resolve_route`], and an event reports the result.
     ///
-    /// *Source*: `ucma_set_ib_path` in drivers/infiniband/core/ucma.c of the kernel.
+    /// *Source*: `ucma_set_ib_path` in the kernel's drivers/infiniband/core/ucma.c.
     pub(crate) fn copy_route(&self, resolved: &Self, service_level: u8) -> Result<(), VerbsError> {
         // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `resolved`.
         let route = unsafe { resolved.raw.as_ref() }.route.path_rec;
@@ -353,7 +353,7 @@ impl CmId {
         check_errno("rdma_reject", answer)
     }
 
-    /// Returns the address of the other end; `None` if the id has none yet.
+    /// Returns the peer's address; `None` if the id has none yet.
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
         let id = unsafe { self.raw.as_ref() };
@@ -397,7 +397,7 @@ impl CmId {
         if self.uses_gids() { GID_REQUEST_HEADER_BYTES } else { 0 }
     }
 
-    /// Requests a connection for the queue pair with this number, with this private data. An event reports the answer.
+    /// Requests a connection for the queue pair with this number, with this private data. An event reports the response.
     pub(super) fn connect(&self, queue_pair_number: u32, private_data: &[u8]) -> Result<(), VerbsError> {
         let mut with_header = vec![0; self.request_header_bytes()];
         with_header.extend(private_data);

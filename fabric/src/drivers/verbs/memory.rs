@@ -22,9 +22,9 @@ const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
 /// Pause between two attempts to deregister memory. All pauses together give a failed device one second to be reset.
 const DEREGISTER_PAUSE: Duration = Duration::from_millis(50);
 
-/// The division of memory into the regions in which it is registered. Some NICs register no region of more than 2 GiB.
+/// Splits memory into separately registered regions, because some NICs cannot register a region larger than 2 GiB.
 ///
-/// The pieces overlap by the longest block, so that every block lies within the piece in which it begins.
+/// The pieces overlap by the maximum block size, so that every block lies within the piece in which it starts.
 #[derive(Clone, Copy)]
 pub(crate) struct RegionPieces {
     pub(crate) len_bytes: usize,
@@ -39,8 +39,8 @@ impl RegionPieces {
         self.len_bytes.div_ceil(Self::DISTANCE_BYTES)
     }
 
-    /// Returns the range of offsets that the piece with this index covers. It extends into the next piece by the length
-    /// of the longest block.
+    /// Returns the offset range that the piece with this index covers. It extends into the next piece by the maximum block
+    /// size.
     pub(crate) fn range(self, index: usize) -> Range<usize> {
         let start = index * Self::DISTANCE_BYTES;
         let next_start = start + Self::DISTANCE_BYTES;
@@ -48,16 +48,16 @@ impl RegionPieces {
         start..end
     }
 
-    /// Returns the index of the piece for a block that begins at an offset.
+    /// Returns the piece index for a block that starts at `offset`.
     pub(crate) fn index_of(offset: usize) -> usize {
         offset / Self::DISTANCE_BYTES
     }
 }
 
-/// A protection domain: a device, and the memory of this process that it may access.
+/// A protection domain: a device, and the process memory that it may access.
 ///
-/// A peer can access all memory of the domain that is open to peers, if it has the key. The domain in which a node
-/// accepts connections therefore has no such memory. Connections to nodes use another one.
+/// A peer can access all memory in the domain that is open to peers, if it has the key. The domain in which a node accepts
+/// connections therefore has no such memory. Connections to nodes use another one.
 pub(crate) struct ProtectionDomain {
     raw: NonNull<sys::ibv_pd>,
     arena: OnceLock<RegisteredArena>,
@@ -98,8 +98,8 @@ impl ProtectionDomain {
         Self::new(&Arc::new(id))
     }
 
-    /// Consumes the events of a domain that [`ProtectionDomain::at`] has created, and returns whether they report the
-    /// removal of its device. A removal is reported only once.
+    /// Consumes the events for a domain that [`ProtectionDomain::at`] has created, and returns whether they report that its
+    /// device was removed. A removal is reported only once.
     pub(crate) fn take_removal(&self) -> bool {
         self.id.events().take_removal()
     }
@@ -126,9 +126,9 @@ impl ProtectionDomain {
         String::from_utf8_lossy(&name).into_owned()
     }
 
-    /// Records the addresses of the node's arena, so that transfers of its blocks need no registration of their own. The
-    /// call registers nothing: [`Self::register_arena`] does that, or else the first transfer in each piece. Only the
-    /// first call has an effect. The arena must stay mapped as long as the domain is used.
+    /// Records the node's arena address range, so that block transfers need no separate registration. The call registers
+    /// nothing: [`Self::register_arena`] does that, or else the first transfer in each piece. Only the first call has an
+    /// effect. The arena must stay mapped as long as the domain is used.
     ///
     /// A wrong address does no harm: registration pins the pages that are mapped at the time, and a device writes only
     /// to the parts that a transfer names.
@@ -150,8 +150,8 @@ impl ProtectionDomain {
                 let _started = std::thread::Builder::new()
                     .spawn_scoped(scope, move || self.register_share(arena, share, thread_count));
             }
-            // Each piece is registered only once. This loop therefore collects the results of the other threads, and
-            // registers the rest: the first share, and the share of any thread that could not be started.
+            // Each piece is registered only once. This loop therefore collects the other threads' results, and registers the
+            // rest: the first share, and the share of any thread that could not be started.
             for share in 0..thread_count {
                 self.register_share(arena, share, thread_count)?;
             }
@@ -161,8 +161,8 @@ impl ProtectionDomain {
             .map_err(|kind| VerbsError::Registration { len: arena.addresses.len(), source: kind.into() })
     }
 
-    /// Registers the pieces of the arena that fall to one of `share_count` threads: the piece with the index `share`, and
-    /// every `share_count`th piece after it.
+    /// Registers the arena pieces assigned to one of `share_count` threads: the piece with the index `share`, and every
+    /// `share_count`th piece after it.
     fn register_share(
         &self,
         arena: &RegisteredArena,
@@ -175,7 +175,7 @@ impl ProtectionDomain {
         Ok(())
     }
 
-    /// Registers a piece of the arena at the first call, and returns the result of that attempt at every call.
+    /// Registers an arena piece on the first call, and returns that attempt's result on every call.
     fn register_piece<'a>(
         &self,
         arena: &'a RegisteredArena,
@@ -193,8 +193,8 @@ impl ProtectionDomain {
         piece.as_ref().map_err(|kind| *kind)
     }
 
-    /// Returns the registered region that contains a block of the arena, and registers that piece of the arena at its
-    /// first use. Returns `None` if the block lies outside the arena, or if the registration has failed.
+    /// Returns the registered region that contains an arena block, and registers that arena piece on first use. Returns
+    /// `None` if the block lies outside the arena, or if the registration has failed.
     fn arena_region(&self, memory: NonNull<[u8]>) -> Option<&sys::ibv_mr> {
         let arena = self.arena.get()?;
         let start = memory.addr().get();
@@ -312,8 +312,8 @@ impl Registration {
         };
         count_registration();
 
-        // Without relaxed ordering, a device reaches a fraction of the bandwidth of many PCI Express hierarchies.
-        // Completions stay ordered after the data.
+        // Without relaxed ordering, a device reaches a fraction of the bandwidth in many PCI Express hierarchies. Completions
+        // stay ordered after the data.
         let with_relaxed_ordering = allowed | flags::IBV_ACCESS_RELAXED_ORDERING;
         let mut region = register(with_relaxed_ordering.0);
         if region.is_null() {

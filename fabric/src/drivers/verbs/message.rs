@@ -1,4 +1,4 @@
-//! Messages of an RDMA connection, in memory that is registered once.
+//! RDMA message buffers, in memory that is registered once.
 
 use std::io::IoSlice;
 use std::ptr::NonNull;
@@ -32,7 +32,7 @@ pub(crate) struct Message {
 
 impl Message {
     /// Allocates `count` empty messages with a capacity of `message_bytes` each. They share one allocation, which is
-    /// registered with the device of `domain` once.
+    /// registered with `domain`'s device once.
     pub(crate) fn allocate(
         domain: &Arc<ProtectionDomain>,
         count: usize,
@@ -55,9 +55,8 @@ impl Message {
         unsafe { std::slice::from_raw_parts(self.start().as_ptr(), self.len) }
     }
 
-    /// Replaces the content of the message by the bytes of `slices`, without their first `skip_bytes`, which earlier
-    /// messages have taken. Copies at most `limit_bytes`, and at most the message's capacity. Returns the number of
-    /// copied bytes.
+    /// Replaces the message's content with the bytes from `slices`, skipping the first `skip_bytes`, which earlier messages
+    /// have taken. Copies at most `limit_bytes`, and at most the message's capacity. Returns the number of bytes copied.
     pub(crate) fn fill(
         &mut self,
         slices: &[IoSlice<'_>],

@@ -1,8 +1,8 @@
-//! Safe wrappers of the RDMA verbs and of the RDMA connection manager.
+//! Safe wrappers for the RDMA verbs and the RDMA connection manager.
 //!
-//! The libraries librdmacm and libibverbs are loaded when the process starts, if they are installed; otherwise the
-//! first call fails. A work request owns the memory that the device reads or writes. It keeps the memory until a
-//! completion returns it, or until the queue pair was destroyed, after which no device accesses it.
+//! The libraries librdmacm and libibverbs are loaded when the process starts, if they are installed; otherwise the first call
+//! fails. A work request owns the memory that the device reads or writes. It keeps the memory until a completion returns it,
+//! or until the queue pair is destroyed, after which no device accesses it.
 //!
 //! *Source*: the manual pages rdma_cm(7), ibv_post_send(3), ibv_get_cq_event(3), ibv_reg_mr(3).
 
@@ -76,8 +76,8 @@ pub enum VerbsError {
 }
 
 impl VerbsError {
-    /// Whether the error shows that this process cannot use RDMA at all, because the devices, the libraries or the
-    /// kernel's support are missing. It is false if an operation of an existing device has failed.
+    /// Whether the error shows that this process cannot use RDMA at all, because the devices, the libraries or the kernel's
+    /// support are missing. It is false if an operation on an existing device has failed.
     pub fn is_absence(&self) -> bool {
         !matches!(self, Self::Call { .. } | Self::Registration { .. } | Self::OpenToPeers { .. })
     }
@@ -175,7 +175,7 @@ fn check_code(call: &'static str, answer: libc::c_int) -> Result<(), VerbsError>
     Ok(())
 }
 
-/// Makes a file descriptor of a library return `EAGAIN` instead of blocking.
+/// Makes a library's file descriptor return `EAGAIN` instead of blocking.
 fn set_nonblocking(fd: libc::c_int) -> Result<(), VerbsError> {
     // SAFETY: `F_GETFL` needs an open descriptor, and returns its flags.
     let flags = unsafe { libc::fcntl(fd, libc::F_GETFL) };

@@ -1,6 +1,6 @@
-//! The ports of this host's RDMA devices, as sysfs describes them.
+//! This host's RDMA device ports, as sysfs describes them.
 //!
-//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` of the kernel.
+//! *Source*: `Documentation/ABI/stable/sysfs-class-infiniband` in the kernel source.
 
 use std::fs::{File, canonicalize, read_dir, read_to_string};
 use std::io::ErrorKind;
@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use crate::drivers::nccl;
 use crate::topology::Locality;
 
-/// The entries of a port's GID table that are always searched. Reading all 256 takes milliseconds, so the rest is searched
-/// only if these have no address of this process.
+/// Number of entries in a port's GID table that are always searched. Reading all 256 takes milliseconds, so the rest is
+/// searched only if these contain no address that belongs to this process.
 const GIDS_MIN: usize = 32;
-/// The entries of a port's table of partition keys that are searched. The subnet manager fills the table from its start.
+/// Number of entries in a port's partition key table that are searched. The subnet manager fills the table from its start.
 const PARTITION_KEYS_MAX: usize = 16;
 /// The variable in which operators choose the index of the partition key for NCCL.
 const PARTITION_VARIABLE: &str = "NCCL_IB_PKEY";
@@ -40,7 +40,7 @@ pub(crate) struct RdmaPort {
     pub(crate) rail: RailPosition,
 }
 
-/// The position of a port on the PCI bus among the ports of its rate. The devices that this process may not open count too.
+/// A port's position in PCI bus order among the ports with the same rate. Devices that this process may not open count too.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RailPosition {
     pub(crate) index: usize,
@@ -75,8 +75,8 @@ pub(crate) enum LinkLayer {
 static CACHE: Mutex<Option<CachedPorts>> = Mutex::new(None);
 
 impl RdmaPort {
-    /// Returns the ports of this host's RDMA devices, from a cache that is at most [`RDMA_PORTS_AGE_MAX`] old. The ports are
-    /// in the order of the PCI bus, so that hosts of the same model list corresponding ports at the same positions.
+    /// Returns this host's RDMA ports, from a cache that is at most [`RDMA_PORTS_AGE_MAX`] old. The ports are in PCI bus
+    /// order, so that hosts of the same model list corresponding ports at the same positions.
     pub(crate) fn all() -> Arc<[Self]> {
         if let Some(cached) = &*CACHE.lock()
             && cached.read_at.elapsed() < RDMA_PORTS_AGE_MAX
@@ -146,7 +146,7 @@ fn read_ports() -> Vec<RdmaPort> {
     ports
 }
 
-/// Sets the position of each port among those of its rate. `ports` are in the order of the PCI bus.
+/// Sets each port's position among the ports with the same rate. `ports` are in PCI bus order.
 fn number_rails(ports: &mut [RdmaPort]) {
     let rates: Vec<Option<u32>> = ports.iter().map(|port| port.rate_gbit_per_s).collect();
     for (position, port) in ports.iter_mut().enumerate() {
@@ -162,8 +162,8 @@ fn pci_address_of(device: &Path) -> Option<String> {
     Some(name_of(&pci_folder))
 }
 
-/// Returns the names of the devices that this process may not open. A pod sees all devices of its host in sysfs, and may
-/// have been given only some.
+/// Returns the names of the devices that this process may not open. A pod sees all its host's devices in sysfs, and may have
+/// been given only some.
 fn find_forbidden_devices() -> Vec<String> {
     let mut names = Vec::new();
     for entry in entries(Path::new("/sys/class/infiniband_verbs")) {
@@ -190,9 +190,8 @@ fn read_link_layer(device: &Path, port: &Path) -> LinkLayer {
     LinkLayer::Ethernet
 }
 
-/// Returns the key of the partition that the connections of an InfiniBand port use. It is the key whose index
-/// `NCCL_IB_PKEY` names, or else the first key with full membership, or else the first key. `port` is the port's folder
-/// in sysfs.
+/// Returns the partition key that an InfiniBand port's connections use. It is the key whose index `NCCL_IB_PKEY` names, or
+/// else the first key with full membership, or else the first key. `port` is the port's sysfs directory.
 fn choose_partition_key(port: &Path) -> Option<u16> {
     if let Some(text) = nccl::read_setting(PARTITION_VARIABLE)
         && let Some(number) = nccl::parse_number(&text)
@@ -231,15 +230,15 @@ fn read_rate(port: &Path) -> Option<u32> {
     whole_number.parse().ok()
 }
 
-/// Returns the IP addresses of the `interfaces` that belong to a port, except link-local ones. `device` and `port` are
-/// folders in sysfs. An interface belongs to the port if it is on the same PCI function, as with IPoIB, or if the port's
-/// GID table names it, as with RoCE over a VLAN or a bond.
+/// Returns the IP addresses of the `interfaces` that belong to a port, except link-local ones. `device` and `port` are sysfs
+/// directories. An interface belongs to the port if it is on the same PCI function, as with IPoIB, or if the port's GID table
+/// names it, as with RoCE over a VLAN or a bond.
 fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<InterfaceAddress> {
     let mut interface_names = Vec::new();
     for folder in entries(&device.join("device/net")) {
         interface_names.push(name_of(&folder));
     }
-    // The pods of a host share the table, so the entries of one pod may be anywhere in it.
+    // All pods on a host share the table, so one pod's entries may be anywhere in it.
     let table = port.join("gid_attrs/ndevs");
     let mut has_own_entry = false;
     for index in 0..entries(&table).len() {
@@ -266,7 +265,7 @@ fn ip_addresses_of(device: &Path, port: &Path, interfaces: &[Interface]) -> Vec<
     addresses
 }
 
-/// Returns the readable entries of a folder in the order of their names.
+/// Returns a directory's readable entries, sorted by name.
 fn entries(folder: &Path) -> Vec<PathBuf> {
     let Ok(listing) = read_dir(folder) else { return Vec::new() };
     let mut paths: Vec<PathBuf> = listing.flatten().map(|entry| entry.path()).collect();

@@ -1,4 +1,4 @@
-//! One end of a reliable RDMA connection: work requests for the device, and their completions.
+//! A reliable RDMA connection endpoint: work requests for the device, and their completions.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -27,13 +27,13 @@ const PEER_ACCESS: u32 = access_flags::IBV_ACCESS_REMOTE_READ.0 | access_flags::
 /// Why the device did not complete a work request. The connection is unusable afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WorkError {
-    /// The peer does not answer.
+    /// The peer does not respond.
     #[error("the peer does not respond")]
     NoAnswer,
     /// The peer does not permit access to that memory.
     #[error("the peer does not allow access to its memory")]
     NoAccess,
-    /// The connection had ended before.
+    /// The connection had already closed.
     #[error("the connection had ended")]
     Flushed,
     /// Any other error, by its number in `ibv_wc_status`.
@@ -50,8 +50,8 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Ends a transfer that the device has finished: deregisters the memory if it was registered for this transfer alone,
-    /// and then passes `result` to the callback.
+    /// Completes a transfer that the device has finished: deregisters the memory if it was registered for this transfer
+    /// alone, and then passes `result` to the callback.
     pub(crate) fn end(self, result: Result<(), WorkError>) {
         drop(self.region);
         (self.on_done)(result);
@@ -80,7 +80,7 @@ impl PostOutcome {
     }
 }
 
-/// The end of a work request.
+/// A work request's completion.
 pub(crate) struct WorkCompletion {
     /// The work request.
     pub(crate) work: WorkRequest,
@@ -104,18 +104,18 @@ pub(crate) struct QueueDepths {
     pub(crate) send: usize,
 }
 
-/// Which end of a connection a queue pair is.
+/// Whether a queue pair is on the connecting or the accepting side.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectionEnd {
-    /// The end that connects, whose domain has memory for peers. The connection manager would open a queue pair to its
-    /// peer before the peer is authenticated, so this end changes the states of its queue pair itself.
+    /// The connecting side, whose domain has memory for peers. The connection manager would open a queue pair to its peer
+    /// before the peer is authenticated, so this side performs the queue pair's state transitions itself.
     Connecting,
-    /// The end that accepts, whose domain has no memory for peers. The connection manager owns its queue pair.
+    /// The accepting side, whose domain has no memory for peers. The connection manager owns its queue pair.
     Accepting,
 }
 
-/// One end of a connection. Dropping it destroys the queue pair first, and then the fields in this order, so that the
-/// memory of posted requests and withheld memory outlive the queue pair.
+/// A connection endpoint. Dropping it destroys the queue pair first, and then the fields in this order, so that posted
+/// requests' memory and withheld memory outlive the queue pair.
 pub(crate) struct QueuePair {
     raw: NonNull<sys::ibv_qp>,
     end: ConnectionEnd,
@@ -137,8 +137,8 @@ unsafe impl Sync for QueuePair {}
 pub(crate) struct WithheldMemory(Weak<Mutex<Vec<Box<dyn Any + Send>>>>);
 
 impl WithheldMemory {
-    /// Keeps `memory` from being reused until the queue pair is destroyed. If the queue pair no longer exists, the memory
-    /// is dropped at once.
+    /// Keeps `memory` from being reused until the queue pair is destroyed. If the queue pair no longer exists, the memory is
+    /// dropped immediately.
     pub(crate) fn push(&self, memory: impl Any + Send) {
         if let Some(withheld) = self.0.upgrade() {
             withheld.lock().push(Box::new(memory));
@@ -228,7 +228,7 @@ impl QueuePair {
         &self.domain
     }
 
-    /// Returns the addresses of both ends; `None` before the connection manager knows them.
+    /// Returns both endpoint addresses; `None` before the connection manager knows them.
     pub(crate) fn ends(&self) -> Option<RdmaEnds> {
         let mut local = self.id.local_address()?;
         let mut peer = self.id.peer_address()?;
@@ -242,7 +242,7 @@ impl QueuePair {
         }
     }
 
-    /// Requests the connection from the peer. An event reports the answer.
+    /// Requests the connection from the peer. An event reports the response.
     pub(crate) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
         // SAFETY: `as_ref` needs a valid pointer. The queue pair exists as long as `self`.
         let number = unsafe { self.raw.as_ref() }.qp_num;
@@ -250,7 +250,7 @@ impl QueuePair {
         self.id.connect(number, private_data)
     }
 
-    /// Completes the connection after the peer's response. Both ends can then send messages, but the peer can access no
+    /// Completes the connection after the peer's response. Both sides can then send messages, but the peer can access no
     /// memory.
     ///
     /// *Source*: rdma_init_qp_attr(3), rdma_establish(3).
@@ -275,10 +275,10 @@ impl QueuePair {
         self.ece_options.get().copied().unwrap_or(0)
     }
 
-    /// Verifies that the driver has closed this queue pair to the peer's reads and writes. `irdma` and older versions of
-    /// `bnxt_re` ignore that request, but report the flags that are in force.
+    /// Verifies that the driver has closed this queue pair to the peer's reads and writes. `irdma` and older `bnxt_re`
+    /// versions ignore that request, but report the flags that are in force.
     ///
-    /// *Source*: `irdma_get_ib_acc_flags` and `bnxt_re_modify_qp` in drivers/infiniband/hw of the kernel.
+    /// *Source*: `irdma_get_ib_acc_flags` and `bnxt_re_modify_qp` in the kernel's drivers/infiniband/hw.
     pub(crate) fn verify_closed_to_peer(&self) -> Result<(), VerbsError> {
         let mut attributes = attributes_of(qp_state::IBV_QPS_RESET);
         // SAFETY: `zeroed` needs a type for which all zeros are valid. This structure consists of numbers and pointers.
@@ -293,7 +293,7 @@ impl QueuePair {
         Ok(())
     }
 
-    /// Lets the peer of an established connection read and write the memory of the domain that is registered for peers.
+    /// Lets an established connection's peer read and write the domain memory that is registered for peers.
     pub(crate) fn allow_peer_access(&self) -> Result<(), VerbsError> {
         let mut attributes = attributes_of(qp_state::IBV_QPS_RTS);
         attributes.qp_access_flags = PEER_ACCESS;
@@ -324,7 +324,7 @@ impl QueuePair {
         self.id.accept(private_data)
     }
 
-    /// Ends the connection. Work requests that the device still has complete with [`WorkError::Flushed`].
+    /// Closes the connection. Work requests still pending on the device complete with [`WorkError::Flushed`].
     pub(crate) fn disconnect(&self) {
         if self.end == ConnectionEnd::Connecting {
             // The call fails only if the device was removed, which then accesses no memory either.
@@ -380,8 +380,8 @@ impl QueuePair {
         })
     }
 
-    /// Starts to send `message` together with the 32-bit number `immediate`, which the peer finds in its completion. A
-    /// completion at this end returns the message for reuse.
+    /// Starts sending `message` together with the 32-bit number `immediate`, which the peer finds in its completion. A local
+    /// completion returns the message for reuse.
     pub(crate) fn send(&self, message: Message, immediate: u32) -> Result<(), VerbsError> {
         let local = local_memory(message.start(), message.as_slice().len(), message.local_key());
         self.post_send(WorkRequest::Send(message), Some(local), SendOperation::Send { immediate })
@@ -418,7 +418,7 @@ impl QueuePair {
         Ok(PostOutcome(posted))
     }
 
-    /// Starts to fill `slot` from the peer's memory. `on_done` receives the slot and the result when the read has ended.
+    /// Starts filling `slot` from the peer's memory. `on_done` receives the slot and the result when the read completes.
     ///
     /// *Errors*: returns the slot if the device cannot register its memory.
     pub(crate) fn read<S: AsMut<[u8]> + Send + 'static>(
@@ -507,7 +507,7 @@ impl QueuePair {
     }
 
     /// Appends all available completions to `into`, and returns their number. Also requests a notification for the next
-    /// completion, which ends [`QueuePair::wait`].
+    /// completion, which wakes [`QueuePair::wait`].
     pub(crate) fn poll_completions(&self, into: &mut Vec<WorkCompletion>) -> Result<usize, VerbsError> {
         // The notification is requested first, so that a completion right after the poll is not missed.
         self.completions.request_notification()?;

@@ -1,7 +1,7 @@
 //! Keeps the libraries' slow calls off the threads that transfer blocks.
 //!
-//! To open a device, or to create, change or destroy a queue pair, takes commands to the NIC's firmware. They last
-//! milliseconds, and while a NIC fails up to a minute.
+//! Opening a device, or creating, modifying or destroying a queue pair, sends commands to the NIC's firmware. These take
+//! milliseconds, or up to a minute on a failing NIC.
 
 use std::io;
 use std::ops::Deref;
@@ -22,7 +22,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// A value that is dropped on a thread that may block, soon after this wrapper.
 ///
-/// The closure of [`blocking`] must not own one: a runtime that ends drops the closure under the lock that the wrapper needs.
+/// The closure passed to [`blocking`] must not own one: a runtime that is shutting down drops the closure under the lock that
+/// the wrapper needs.
 pub(crate) struct DropOnBlockingThread<T: Send + 'static>(Option<T>);
 
 impl<T: Send> DropOnBlockingThread<T> {

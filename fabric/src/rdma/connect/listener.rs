@@ -26,8 +26,8 @@ const RDMA_BACKLOG: i32 = 128;
 
 /// Accepts RDMA connections at any number of addresses. Clones share them.
 ///
-/// It stops listening at an address whose device is removed. Without addresses and registrations it has no event
-/// channel, so that the module `rdma_ucm` can be unloaded.
+/// It stops listening at an address whose device is removed. Without addresses and registrations it has no event channel, so
+/// that the `rdma_ucm` module can be unloaded.
 #[derive(Clone, Default)]
 pub struct RdmaListener(Arc<SharedListener>);
 
@@ -39,7 +39,7 @@ struct SharedListener {
     domains: Mutex<Vec<DeviceDomain>>,
 }
 
-/// One address of a listener. Its id has an event channel of its own.
+/// One listening address. Its id has a dedicated event channel.
 struct ListenEndpoint {
     address: SocketAddr,
     id: CmId,
@@ -87,7 +87,7 @@ impl RdmaListener {
         Ok(listener)
     }
 
-    /// Verifies that a request for a connection reaches a listener at `address`, which must be free.
+    /// Verifies that a connection request reaches a listener at `address`, which must be free.
     ///
     /// # Errors
     /// [`ListenError`]. Peers cannot use the address then.
@@ -123,7 +123,7 @@ impl RdmaListener {
             Err(RdmaConnectError::Refused(_)) => Ok(()),
             Err(RdmaConnectError::Verbs(error)) => Err(error.into()),
             Err(RdmaConnectError::Unreachable(error)) => Err(ListenError::Unreachable(error)),
-            // Another listener has answered.
+            // Another listener has responded.
             Ok(()) | Err(RdmaConnectError::NotHearth(_)) => {
                 Err(ListenError::Unreachable(io::ErrorKind::AddrInUse.into()))
             }
@@ -144,7 +144,7 @@ impl RdmaListener {
         Ok(())
     }
 
-    /// Stops listening at one of its addresses. The call blocks the thread.
+    /// Stops listening at `address`. The call blocks the thread.
     pub fn remove(&self, address: SocketAddr) {
         drop(self.take_endpoint(|endpoint| endpoint.address == address));
     }
@@ -167,7 +167,7 @@ impl RdmaListener {
         Ok(())
     }
 
-    /// Ends the registrations with devices that were removed from the host, and closes these devices. Some drivers can be
+    /// Releases the registrations with devices that were removed from the host, and closes these devices. Some drivers can be
     /// unloaded, or add a device again, only after that. The call blocks the thread.
     pub fn release_removed_devices(&self) {
         let is_removed = |known: &mut DeviceDomain| known.has_own_events && known.domain.take_removal();
@@ -178,7 +178,7 @@ impl RdmaListener {
         }
     }
 
-    /// Returns the addresses where the listener listens now.
+    /// Returns the current listening addresses.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.0.endpoints.lock().iter().map(|endpoint| endpoint.address).collect()
     }

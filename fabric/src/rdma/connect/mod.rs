@@ -30,7 +30,7 @@ pub(crate) enum RdmaConnectError {
     /// This host cannot use RDMA.
     #[error(transparent)]
     Verbs(#[from] VerbsError),
-    /// The peer was not found, or does not answer.
+    /// The peer was not found, or does not respond.
     #[error("the peer does not respond")]
     Unreachable(#[source] io::Error),
     /// The peer refused the connection.
@@ -44,9 +44,9 @@ pub(crate) enum RdmaConnectError {
 /// How a new connection identifies its peer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PeerAuthentication {
-    /// Every peer that answers gets access to the memory.
+    /// Every peer that responds gets access to the memory.
     None,
-    /// The memory must stay unreachable until the handshake of TLS has ended (INV-TENANT).
+    /// The memory must stay unreachable until the TLS handshake has completed (INV-TENANT).
     Tls,
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn resolve(
              them; check HEARTH_RDMA_TRAFFIC_CLASS, NCCL_IB_TC or --rdma-traffic-class"
         ));
     }
-    // On InfiniBand, the library may ask the daemon `ibacm` for the route, and waits for its answer.
+    // On InfiniBand, the library may ask the daemon `ibacm` for the route, and waits for its response.
     let id = blocking(move || id.resolve_route(RDMA_RESOLVE_MS_MAX as i32).map(|()| id)).await?;
     wait_for_event(id.events(), |event| matches!(event, CmEvent::RouteResolved)).await?;
     if !is_infiniband {
@@ -88,8 +88,8 @@ pub(crate) async fn resolve(
     }
     let Some(service_level) = class.service_level else { return Ok(id) };
 
-    // On InfiniBand the subnet manager has chosen the service level. The route of an id cannot be changed, so a second id
-    // gets a copy of the route with the wanted level.
+    // On InfiniBand the subnet manager has chosen the service level. An id's route cannot be changed, so a second id gets a
+    // copy of the route with the wanted level.
     let with_level = resolve_address(address, source).await?;
     if with_level.copy_route(&id, service_level).is_err() {
         warn_once(format!(
@@ -120,12 +120,12 @@ async fn resolve_address(
     Ok(id)
 }
 
-/// Connects an id from [`resolve`] to its peer, which must belong to `cluster` unless that id is zero. `domain` must
-/// belong to the device of the id. The returned channel receives nothing until the caller runs [`RdmaChannel::run`].
-/// The peer can access no memory until the caller creates the [`super::ExposedMemory`]. With TLS, a device whose driver
-/// does not ensure that is refused.
+/// Connects an id from [`resolve`] to its peer, which must belong to `cluster` unless that id is zero. `domain` must belong
+/// to the id's device. The returned channel receives nothing until the caller runs [`RdmaChannel::run`]. The peer can access
+/// no memory until the caller creates the [`super::ExposedMemory`]. With TLS, a device whose driver does not ensure that is
+/// refused.
 ///
-/// *Cancel safety*: dropping the future ends the attempt.
+/// *Cancel safety*: dropping the future cancels the attempt.
 pub(crate) async fn connect(
     id: Arc<CmId>,
     domain: &Arc<ProtectionDomain>,
@@ -160,7 +160,7 @@ pub(crate) async fn connect(
     Ok(RdmaChannel::new(prepared, peer))
 }
 
-/// Waits for an event for which `is_wanted` is true. Events that end the attempt become errors, and the rest are skipped.
+/// Waits for an event for which `is_wanted` is true. Events that abort the attempt become errors, and the rest are skipped.
 async fn wait_for_event(
     events: &Arc<CmEventChannel>,
     is_wanted: impl Fn(&CmEvent) -> bool,
@@ -195,9 +195,8 @@ impl ConnectionRequest {
         self.id.peer_address()
     }
 
-    /// Returns the address under which the listener counts this peer's connections. The listener compares only the first
-    /// 64 bits of an IPv6 address. In a GID these bits are equal for the whole subnet, so the two halves of a GID are
-    /// swapped.
+    /// Returns the address under which the listener counts this peer's connections. The listener compares only the first 64
+    /// bits of an IPv6 address. In a GID these bits are equal for the whole subnet, so a GID's two halves are swapped.
     pub(crate) fn peer_identity(&self) -> Option<IpAddr> {
         match self.peer_address()?.ip() {
             IpAddr::V6(gid) if self.id.uses_gids() => {
@@ -209,17 +208,17 @@ impl ConnectionRequest {
 
     /// Refuses the connection with a reason.
     pub(in crate::rdma) fn refuse(self, reason: GoodbyeReason) {
-        // If the reason cannot be sent, the peer detects the end by itself.
+        // If the reason cannot be sent, the peer detects the rejection by itself.
         let _not_notified = self.id.reject(&encode_refusal(reason));
     }
 
-    /// Accepts the connection, and waits until it is established. The peer is refused if its handshake is invalid, or if
-    /// it expects another cluster than `cluster`.
+    /// Accepts the connection, and waits until it is established. The peer is refused if its handshake is invalid, or if it
+    /// expects a cluster other than `cluster`.
     ///
-    /// `domain` returns the protection domain for the device of the connection. The returned channel receives nothing
-    /// until the caller runs [`RdmaChannel::run`].
+    /// `domain` returns the protection domain for the connection's device. The returned channel receives nothing until the
+    /// caller runs [`RdmaChannel::run`].
     ///
-    /// *Cancel safety*: dropping the future ends the connection.
+    /// *Cancel safety*: dropping the future closes the connection.
     pub(crate) async fn accept(
         self,
         cluster: ClusterId,

@@ -1,4 +1,4 @@
-//! The node's end of memory that it shares with one client on the same host.
+//! The node side of the memory shared with one client on the same host.
 
 #[cfg(test)]
 mod lease_tests;
@@ -24,14 +24,14 @@ use crate::copy_crc32::{self, COPY_BUFFER, COPY_BUFFER_BYTES};
 /// Client staging memory that every node maps, for all clients together. The node reads any further staging memory with
 /// system calls.
 const MAPPED_STAGING_BYTES_MAX: usize = 16 * STAGING_BYTES;
-/// A node with a large arena maps more staging memory than [`MAPPED_STAGING_BYTES_MAX`]: 1/N of the size of its arena,
-/// where N is this value.
+/// A node with a large arena maps more staging memory than [`MAPPED_STAGING_BYTES_MAX`]: 1/N of its arena size, where N is
+/// this value.
 const MAPPED_STAGING_DIVISOR: usize = 8;
-/// Clients may lease at most 1/N of the arena, where N is this value. Beyond this limit, the node sends the bytes of a
-/// block over the socket.
+/// Clients may lease at most 1/N of the arena, where N is this value. Beyond this limit, the node sends a block's bytes over
+/// the socket.
 const LEASED_ARENA_DIVISOR: usize = 4;
 
-/// Memory of a node that clients on its host can map.
+/// A node's memory that clients on its host can map.
 #[derive(Clone, Copy, Debug)]
 pub struct Arena<'a> {
     /// The file to map. It is sealed against new writers and against shrinking.
@@ -98,17 +98,17 @@ impl ShmOffer {
         let buffer = BounceBuffer::new()?;
         handshake::send_bounce_buffer(&self.stream, buffer.memfd()).await?;
 
-        // A read through a mapping would allocate the pages that the client has not written. They would count as memory of
-        // the node even after the connection has ended.
+        // A read through a mapping would allocate the pages that the client has not written. They would be charged to the
+        // node even after the connection has closed.
         let client_staging = ClientStaging::new(client_memory, None, self.quotas.mappings, 0);
         Ok(ShmServer { client_staging, leases: ClientLeases::new(LeasedMemory::Bounce(buffer)) })
     }
 }
 
-/// Staging memory of a client, from which the payloads of puts are read.
+/// A client's staging memory, from which put payloads are read.
 pub(crate) struct ClientStaging {
     /// `None` for a client with a certificate, and if the client could shrink the memory: a system call would then fail, but
-    /// reading a mapping would end this process.
+    /// reading a mapping would terminate this process.
     mapping: Option<Mapping>,
     /// It follows the mapping, so that closing it frees the pages, and unmapping them does not.
     memory: Box<dyn AsFd + Send + Sync>,
@@ -152,8 +152,8 @@ impl ClientStaging {
         Ok(copy_crc32::copy(0, target, bytes))
     }
 
-    /// Returns the mapping of the client's memory, or `None` if there is none or it exceeds the quota for all clients.
-    /// The first call tries to take the share of that quota, and its result holds for the whole connection.
+    /// Returns the client's memory mapping, or `None` if there is none or it exceeds the quota for all clients. The first
+    /// call tries to reserve space in that quota, and its result holds for the whole connection.
     fn mapping_within_quota(&self) -> Option<&Mapping> {
         let mapping = self.mapping.as_ref()?;
         let share = self.share.get_or_init(|| QuotaShare::take(&self.quota, mapping.len(), self.quota_bytes));
@@ -189,7 +189,7 @@ impl ClientStaging {
     }
 }
 
-/// The use of one resource by all clients of a listener together.
+/// The combined usage of one resource by all clients on a listener.
 #[derive(Default)]
 struct ByteQuota {
     used_bytes: AtomicUsize,
@@ -221,8 +221,8 @@ impl Drop for QuotaShare {
     }
 }
 
-/// Leases of one client on blocks in the memory that it has mapped. Each lease expires, after which its bytes may be reused
-/// whatever the client does. All leases end when the client has closed its end of the connection.
+/// One client's leases on blocks in the memory that it has mapped. Each lease expires, after which its bytes may be reused
+/// whatever the client does. All leases end when the client closes the connection.
 pub(crate) struct ClientLeases<L> {
     memory: LeasedMemory,
     next_id: u64,
@@ -318,7 +318,8 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
         Ok(granted)
     }
 
-    /// Returns until when a block of `len` bytes should wait for the return of earlier leases; `None` if it should not.
+    /// Returns the time until which a `len`-byte block should wait for earlier leases to be returned; `None` if it should not
+    /// wait.
     pub(crate) fn wait_for_space_until(&self, len: usize, now: Instant) -> Option<Instant> {
         match &self.memory {
             LeasedMemory::Arena { .. } => None,
@@ -326,7 +327,7 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
         }
     }
 
-    /// Ends leases that the client returns. Those that have expired are ignored.
+    /// Releases the leases that the client returns. Expired leases are ignored.
     pub(crate) fn release(&mut self, lease_ids: &[u64]) {
         for lease_id in lease_ids {
             if let Some(lease) = self.leases.remove(lease_id) {
@@ -340,7 +341,7 @@ impl<L: AsRef<[u8]>> ClientLeases<L> {
         self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
-    /// Ends all leases that have expired.
+    /// Releases all expired leases.
     pub(crate) fn expire_overdue(&mut self, now: Instant) {
         while let Some(&(expires_at, lease_id)) = self.expiries.first() {
             if now < expires_at {

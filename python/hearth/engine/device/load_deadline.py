@@ -1,7 +1,7 @@
-"""The deadline of a load, which moves with its progress (INV-HARMLESS). Pure.
+"""A load's deadline, which is extended as the load makes progress (INV-HARMLESS). Pure.
 
-A load ends when the engine could have computed more of the prompt than has arrived. Waiting behind other loads does not
-count while these arrive faster than they could be computed, because the engine would have had to compute them too.
+A load times out when the engine could have computed more of the prompt than has arrived. Waiting behind other loads does not
+count while their blocks arrive faster than they could be computed, because the engine would have had to compute them too.
 """
 
 from dataclasses import dataclass, field
@@ -27,7 +27,7 @@ def slack_seconds(compute_seconds: float | None, stall_seconds: float) -> float:
 
 @dataclass
 class LoadDeadline:
-    """The progress of one load. Times are those of `time.monotonic`."""
+    """One load's progress and deadline. Times come from `time.monotonic`."""
 
     size_bytes: int
     compute_seconds: float | None
@@ -36,7 +36,7 @@ class LoadDeadline:
     """Longest time without progress."""
     began: float
     at: float = field(init=False)
-    """The load ends at this time unless more blocks arrive."""
+    """The load times out at this time unless more blocks arrive."""
     waited_seconds: float = 0
     """Time behind other loads."""
 
@@ -46,15 +46,15 @@ class LoadDeadline:
 
     @property
     def batch_bytes_max(self) -> int:
-        """Limit of one get. Only a finished get counts as progress, so a larger one could miss the deadline although its bytes
-        arrive faster than they could be computed.
+        """Maximum size of one get. Only a finished get counts as progress, so a larger one could miss the deadline although
+        its bytes arrive faster than they could be computed.
         """
         if self.compute_seconds is None or self.compute_seconds <= SLACK_SECONDS_MIN:
             return self.size_bytes
         return int(self.size_bytes * max(SLACK, SLACK_SECONDS_MIN / self.compute_seconds))
 
     def saved_seconds(self, size_bytes: int) -> float:
-        """Returns the time that `size_bytes` of this load save, which is the time that the engine needs to compute them."""
+        """Returns the compute time that the engine saves by loading `size_bytes` of this load."""
         if self.compute_seconds is None:
             return size_bytes / COMPUTE_BYTES_PER_SECOND
         return self.compute_seconds * size_bytes / max(1, self.size_bytes)
@@ -77,7 +77,7 @@ class LoadDeadline:
 
         From `since` to `now`, the store has delivered bytes of the other load, which take `saved_seconds` to compute.
         """
-        # The time before this load began is no wait.
+        # Time before this load started does not count as waiting.
         busy_seconds = now - max(since, self.began)
         # A store that is slower than computing excuses only the time that the engine would have needed.
         excused_seconds = min(saved_seconds, busy_seconds)

@@ -1,11 +1,12 @@
-"""The loads of a worker, which run on a thread and a stream of their own.
+"""A worker's loads, which run on a dedicated thread and stream.
 
-The engine's thread submits a load, which later has exactly one result. A load starts after an event of the engine's stream,
-because earlier steps may still write its pages. Its result follows the event of its last copy, so that no byte arrives after
-the engine has used or released the pages (INV-FENCE).
+The engine thread submits a load, which later produces exactly one result. A load starts after an event on the engine's
+stream, because earlier steps may still write its pages. Its result is reported after its last copy's event, so that no byte
+arrives after the engine has used or released the pages (INV-FENCE).
 
-A load looks all of its blocks up once. If its gets write directly to the pages, they are all submitted ahead, and the native
-library starts them within a window that this thread sets. The load then advances while the engine holds the interpreter's lock.
+A load looks up all its blocks once. If its gets write directly to the pages, they are all submitted in advance, and the
+native library starts them within a window that the loader thread sets. The load then advances even while the engine holds the
+GIL.
 """
 
 import logging
@@ -33,14 +34,14 @@ from .transfer import CacheId, PlannedLoad, SegmentTransfer
 log = logging.getLogger("hearth")
 
 BATCH_BYTES = 64 << 20
-"""Size of one get and of one copy to the device. The first batches of a load are copied while others are in flight."""
+"""Size of one get and one copy to the device. A load's first batches are copied while others are in flight."""
 REQUESTED_BYTES_MAX = 256 << 20
 """Limit of the bytes in flight for a load and all loads with a higher priority together."""
 FIRST_BYTES_MAX = 64 << 20
 """Limit of the bytes that a load requests before any has arrived. Loads from a stalled node thus leave staging memory for the
 others."""
 GETS_AHEAD_MAX = 512
-"""Limit of a worker's gets up to which they are submitted ahead of their turn: half of the jobs that a client accepts."""
+"""Maximum gets that a worker submits in advance: half the jobs that a client accepts."""
 STALL_SECONDS = 0.05
 """Time without progress after which a load no longer holds back later ones, whose blocks may be on another node."""
 STALL_POLL_SECONDS = STALL_SECONDS / 2
@@ -51,7 +52,7 @@ POLL_SECONDS = 0.001
 
 @dataclass
 class LoadResult:
-    """The end of a load."""
+    """The result of a load."""
 
     planned: PlannedLoad
     keys: int
@@ -64,7 +65,7 @@ class LoadResult:
 
 @dataclass(eq=False)
 class RunningLoad:
-    """A load without a result. Keys are counted over all of its transfers."""
+    """A load that has no result yet. Keys are counted across all its transfers."""
 
     planned: PlannedLoad
     clients: list[Client]
@@ -95,7 +96,7 @@ class RunningLoad:
     copy_count: int = 0
     """Number of copies to the device that may still run."""
     is_cancelled: bool = False
-    """Whether the engine no longer needs the load, whose missing blocks are then no failure."""
+    """Whether the engine no longer needs the load. Its missing blocks then do not count as failures."""
 
     @property
     def is_finished(self) -> bool:
@@ -109,9 +110,9 @@ class LoadBatch:
 
     load: RunningLoad
     number: int
-    """Number of gets of the load before this one."""
+    """Number of earlier gets in the load."""
     first: int
-    """Number of keys of the load before them."""
+    """Number of earlier keys in the load."""
     transfer: SegmentTransfer
     rows: torch.Tensor
     """The staging memory, with one row for each key."""
@@ -120,7 +121,7 @@ class LoadBatch:
 
 
 class RunningCopy(NamedTuple):
-    """The copy of a batch from its staging memory to the device."""
+    """An in-flight copy of a batch from staging memory to the device."""
 
     end_event: torch.Event | None
     """`None` if the device has nothing to do."""
@@ -128,7 +129,7 @@ class RunningCopy(NamedTuple):
 
 
 class SegmentLoader:
-    """Loads blocks into the caches of a worker. The public methods are for the engine's thread, and only `close` waits."""
+    """Loads blocks into a worker's caches. The engine thread calls the public methods, and only `close` blocks."""
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
         """Starts the loader's thread. `timeout_ms` is the longest time for which a load waits without progress."""
@@ -159,7 +160,7 @@ class SegmentLoader:
         on_result: Callable[[LoadResult], None],
         other_events: Sequence[torch.Event] = (),
     ) -> None:
-        """Passes loads to the loader's thread, and returns at once. Each load comes with one client for each of its transfers.
+        """Passes loads to the loader's thread, and returns immediately. Each load comes with one client per transfer.
 
         A load starts only after the work that is now in the engine's current stream and after `other_events`, because that work
         may still write its pages. Its page numbers are not read earlier either. The loader's thread calls `on_result` once for
@@ -171,7 +172,7 @@ class SegmentLoader:
         os.eventfd_write(self._wake_fd, 1)
 
     def cancel(self, requests: Iterable[str]) -> None:
-        """Asks the loader's thread to end the loads of these requests, and returns at once.
+        """Asks the loader's thread to cancel these requests' loads, and returns immediately.
 
         `on_result` is still called for each.
         """
@@ -179,7 +180,7 @@ class SegmentLoader:
         os.eventfd_write(self._wake_fd, 1)
 
     def close(self) -> None:
-        """Ends all loads and the thread."""
+        """Cancels all loads and stops the thread."""
         self._is_closed = True
         os.eventfd_write(self._wake_fd, 1)
         self._thread.join()
@@ -210,8 +211,8 @@ class SegmentLoader:
     def _advance(self) -> None:
         """Runs one round of the loader's thread, without waiting.
 
-        The round takes new loads and cancellations, processes the gets and copies that have ended, stops late loads, requests
-        further blocks, and reports the loads that are finished.
+        The round takes new loads and cancellations, processes the gets and copies that have finished, stops late loads,
+        requests further blocks, and reports the loads that are finished.
         """
         # Cancellations are read before new loads. Otherwise one could be read before its load, and would be lost.
         cancelled_requests = set()
@@ -248,7 +249,7 @@ class SegmentLoader:
     def _pause_seconds(self) -> float | None:
         """Returns how long the loader's thread may sleep before its next round; `None` for no limit, if there is no load.
 
-        The end of a get and a message from the engine's thread wake it earlier. Events of the device do not, and are polled.
+        A finished get or a message from the engine thread wakes it earlier. Device events do not, and are polled.
         """
         waits_for_device = bool(self._copies) or any(load.deadline is None for load in self._loads)
         if waits_for_device:
@@ -261,7 +262,7 @@ class SegmentLoader:
         return min(STALL_POLL_SECONDS, max(POLL_SECONDS, seconds_to_deadline))
 
     def _release_finished_copies(self) -> None:
-        """Releases the staging memory of the copies that have ended. They share a stream, so they end in order."""
+        """Releases the staging memory of finished copies. They share a stream, so they finish in order."""
         while self._copies and _has_passed(self._copies[0].end_event):
             batch = self._copies.popleft().batch
             if not self._stream.writes_pages:
@@ -279,17 +280,17 @@ class SegmentLoader:
             load.clients = load.source.clients
 
     def _start(self, load: RunningLoad) -> None:
-        """Gives a load its deadline, after the engine's earlier work has ended. Only loads with a deadline request blocks."""
+        """Gives a load its deadline, after the engine's earlier work has finished. Only loads with a deadline request blocks."""
         size_bytes = sum(len(transfer.keys) * self._key_bytes(transfer) for transfer in load.planned.transfers)
         load.deadline = LoadDeadline(
             size_bytes, load.planned.compute_seconds, stall_seconds=self._timeout_ms / 1_000, began=time.monotonic()
         )
 
     def _request_in_order(self, now: float) -> None:
-        """Starts further gets for the loads, in the order of their priority and within the limits of bytes in flight.
+        """Starts further gets for the loads, in priority order and within the in-flight byte limits.
 
-        A load holds back all later ones until it has requested all of its keys. A load that has received nothing for
-        `STALL_SECONDS` does not, because the blocks of the others may be on another node.
+        A load holds back all later ones until it has requested all its keys. A load that has received nothing for
+        `STALL_SECONDS` does not, because the other loads' blocks may be on another node.
         """
         ranked_loads = [(load.deadline.rank(load.planned.urgency), load) for load in self._loads if load.deadline]
         ranked_loads.sort(key=itemgetter(0))
@@ -383,9 +384,9 @@ class SegmentLoader:
             load.jobs.append(job)
 
     def _receive(self, job: Job, now: float) -> None:
-        """Processes a get that has ended: starts to copy its blocks from the staging memory to their pages.
+        """Processes a finished get: starts copying its blocks from the staging memory to their pages.
 
-        A missing block ends the whole load at that position, and cancels the load's later gets.
+        A missing block truncates the load at that position, and cancels the load's later gets.
         """
         batch = self._batches.pop(job)
         load = batch.load
@@ -419,7 +420,7 @@ class SegmentLoader:
     def _record_arrival(self, batch: LoadBatch, size_bytes: int, now: float) -> None:
         """Records that `size_bytes` of a batch have arrived.
 
-        Extends the deadline of the batch's load, and the deadlines of the other loads that had to wait for these bytes.
+        Extends the deadlines of the batch's load and the other loads that had to wait for these bytes.
         """
         own_deadline = batch.load.deadline
         assert own_deadline is not None, "a load has a deadline before its first get"
@@ -441,7 +442,7 @@ class SegmentLoader:
     def _stop(self, load: RunningLoad, end: int, jobs: list[Job]) -> None:
         """Shortens a load to the keys before `end`, and cancels `jobs`, which are its gets that are no longer needed.
 
-        Queued gets should come first, because the end of a running one would start them.
+        Queued gets should come first, because cancelling a running get would start them.
         """
         load.end = min(load.end, end)
         for job in jobs:
@@ -451,13 +452,13 @@ class SegmentLoader:
         """Removes a load, and passes its result to the engine."""
         self._loads.remove(load)
         seconds = None
-        # A load that has requested nothing or was cancelled is no measurement of the speed of the store.
+        # A load that requested nothing or was cancelled does not measure the store's speed.
         if load.deadline and load.requested_end > 0 and not load.is_cancelled:
             seconds = time.monotonic() - load.deadline.began - load.deadline.waited_seconds
         load.on_result(LoadResult(load.planned, keys=load.end, size_bytes=load.arrived_bytes, seconds=seconds))
 
     def _fail_all(self) -> None:
-        """Ends all running loads as complete misses, after an error or when the loader closes.
+        """Finishes all running loads as complete misses, after an error or when the loader closes.
 
         Their gets are cancelled and their copies awaited first, so that nothing writes to their pages after the result.
         """
@@ -479,7 +480,7 @@ class SegmentLoader:
             self._finish(load)
 
     def _key_bytes(self, transfer: SegmentTransfer) -> int:
-        """Returns the size of the block under each key of a transfer."""
+        """Returns a transfer's block size per key."""
         return transfer.key_blocks * self._caches[transfer.cache].block_bytes
 
 

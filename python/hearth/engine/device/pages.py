@@ -1,5 +1,5 @@
-"""Indexed copies between the pages of a worker's cache and consecutive blocks in a buffer on the same device, and the
-description of the same bytes for the GPU transport.
+"""Indexed copies between a worker's cache pages and consecutive blocks in a buffer on the same device. The module also
+describes the same bytes to the GPU transport.
 """
 
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from ... import Gpu, GpuBlock, GpuCache
 ELEMENT_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The types as which bytes are copied, by their size. Wider ones are faster."""
 GATHER_BYTES_MAX = 64 << 20
-"""Limit of the temporary device memory of `CachePages.gather`, unless a single block needs more."""
+"""Maximum temporary device memory for `CachePages.gather`, unless a single block needs more."""
 INDEX_BYTES_PER_UNIT = 16
 """Device memory that `CacheAllocation.index` takes for each unit: its page and its index."""
 
@@ -25,7 +25,7 @@ class PageRun:
     """Contiguous bytes of one layer's page. *Units*: bytes."""
 
     column: int
-    """Position of the page's number among those of a block."""
+    """Index into a block's page numbers."""
     offset: int
     """Start in the allocation for page 0."""
     stride: int
@@ -34,24 +34,24 @@ class PageRun:
 
 
 class AllocationRuns(NamedTuple):
-    """One allocation of the engine, and the runs of a block in it."""
+    """One engine allocation, and a block's runs in it."""
 
     storage: torch.UntypedStorage
     layers_by_run: dict[PageRun, int]
-    """The runs in the order of the block, each with the position of its layer in its group."""
+    """The runs in block order, each with its layer's position in the layer group."""
 
 
 class CacheAllocation:
-    """One allocation of the engine's cache, viewed as an array of equal *units* of bytes.
+    """One allocation in the engine's cache, viewed as an array of equal-sized *units*.
 
-    Every run of a page consists of whole units. One indexed copy of units can therefore move the pages of many layers.
+    Every page run consists of whole units, so one indexed copy can move pages for many layers.
     """
 
     def __init__(self, memory: torch.Tensor, runs: list[PageRun], unit_bytes: int, first_byte: int) -> None:
         """Prepares the tables from which `index` computes the positions of a block's units.
 
-        `memory` has all bytes of the allocation, and `runs` are the pieces of a block in it. `first_byte` is the offset at which
-        these pieces begin in a stored block.
+        `memory` covers the whole allocation, and `runs` are a block's pieces in it. `first_byte` is the offset at which these
+        pieces start in a stored block.
         """
         # The widest type of which a unit has a whole number.
         element_type = ELEMENT_TYPES[gcd(unit_bytes, max(ELEMENT_TYPES))]
@@ -60,7 +60,7 @@ class CacheAllocation:
         """*Shape*: units, and the elements of one."""
         self.bytes_in_block = slice(first_byte, first_byte + sum(run.size for run in runs))
 
-        # These arrays have one element for each unit of a block, with the values of its run.
+        # These arrays have one element per unit in a block, holding the values for that unit's run.
         units_per_run = [run.size // unit_bytes for run in runs]
         self.columns = np.repeat([run.column for run in runs], units_per_run)
         offsets = np.concatenate([np.arange(run.offset, run.offset + run.size, unit_bytes) for run in runs])
@@ -77,9 +77,9 @@ class CacheAllocation:
         return self._device_tables
 
     def index(self, pages: torch.Tensor) -> torch.Tensor:
-        """Returns the indices in `units` of all units of some blocks, in the order in which the blocks are stored.
+        """Returns the indices into `units` that cover the given blocks, in storage order.
 
-        *Shape* of `pages`: blocks, and the page numbers of one block.
+        *Shape* of `pages`: (blocks, page numbers per block).
         """
         columns, offsets, strides = self.upload_tables()
         # PyTorch broadcasts a single column to all units.
@@ -95,18 +95,18 @@ class CacheAllocation:
 
 
 class CachePages:
-    """The caches of those layers of a worker that are stored together, and the copies between their pages and blocks.
+    """A worker's layer caches that are stored together, and the copies between their pages and blocks.
 
-    A block has the bytes of one or more pages of each layer, in the order in which they lie in memory. An engine has one
-    allocation for all layers, or one for each. One indexed copy serves all layers, groups and requests in an allocation. All
-    operations are queued in the current stream.
+    A block holds one or more pages from each layer, in memory order. An engine has one allocation for all layers, or one for
+    each. One indexed copy serves all layers, groups and requests in an allocation. All operations are queued in the current
+    stream.
     """
 
     def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
-        """Determines where the bytes of a block are in the engine's memory.
+        """Locates a block's bytes in the engine's memory.
 
-        `groups` has the cache of each layer, by groups of layers that share their page numbers. *Shape* of each cache: pages, and
-        the content of a page. `pages_per_block` has the number of each group's pages in one block.
+        `groups` holds each layer's cache, grouped by layers that share page numbers. *Shape* of each cache: (pages, page
+        content). `pages_per_block` holds each group's page count per block.
         """
         self._pages_per_block = pages_per_block
         self._on_gpu: GpuCache | None = None
@@ -117,7 +117,7 @@ class CachePages:
         self.order: list[tuple[int, int, int]] = []
         """The page, the layer and the size of each run of bytes in a block. The order depends on which layers the engine has
         allocated together, so a layout must include it (INV-SAME)."""
-        # The largest unit with which all runs of all pages begin and end at a boundary between units.
+        # The largest unit size to which every run's start and end are aligned, in all pages.
         unit_bytes = 0
         for allocation in self._runs:
             for run, layer in allocation.layers_by_run.items():
@@ -127,7 +127,7 @@ class CachePages:
         self._allocations: list[CacheAllocation] = []
         self.block_bytes = 0
         for storage, layers_by_run in self._runs:
-            # This is a view of all bytes of the allocation, and not a copy.
+            # This is a view of the whole allocation, not a copy.
             memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
             self._allocations.append(CacheAllocation(memory, list(layers_by_run), unit_bytes, first_byte=self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
@@ -138,7 +138,7 @@ class CachePages:
         self._gathered_blocks_max = max(1, GATHER_BYTES_MAX // (unit_count * (INDEX_BYTES_PER_UNIT + copied_bytes)))
 
     def upload_tables(self) -> None:
-        """Copies the tables of indices to the device, so that the first transfer does not wait for that.
+        """Copies the index tables to the device, so that the first transfer does not wait for that.
 
         The constructor takes no device memory, because it runs before the worker has released its reservation.
         """
@@ -165,7 +165,7 @@ class CachePages:
     def gpu_blocks(self, pages: Sequence[Sequence[int]], count: int) -> list[GpuBlock]:
         """Returns `count` buffers with which the GPU transport reads or writes pages directly, one buffer for each key.
 
-        `pages` are the page numbers of each group of layers. They are divided evenly among the buffers.
+        `pages` are the page numbers for each layer group. They are divided evenly among the buffers.
         """
         assert self._on_gpu is not None, "use_gpu is called first"
         page_numbers = self._by_block(pages).ravel().tolist()
@@ -176,9 +176,9 @@ class CachePages:
         return torch.cuda.current_stream(self.device).cuda_stream
 
     def last_block(self, page_count: int) -> list[list[int]]:
-        """Returns the page numbers of one block for the self-test, by group of layers.
+        """Returns one block's page numbers for the self-test, by layer group.
 
-        The block consists of the last pages of a cache with `page_count` pages.
+        The block uses the last pages in a cache with `page_count` pages.
         """
         # The last pages have the greatest offsets, at which an overflow would show. Page 0 is left out, because it is never
         # written.
@@ -193,7 +193,7 @@ class CachePages:
     def gather(self, pages: Sequence[Sequence[int]], buffer: torch.Tensor) -> None:
         """Queues the copy of blocks from their pages to `buffer`, which is on the same device and has exactly their size.
 
-        `pages` are the page numbers of each group of layers, block by block.
+        `pages` are the page numbers for each layer group, block by block.
         """
         numbers = torch.from_numpy(self._by_block(pages))
         if self.device.type != "cpu":
@@ -244,9 +244,10 @@ class CachePages:
             allocation.units.index_copy_(0, index, units)
 
     def _by_block(self, pages: Sequence[Sequence[int]]) -> np.ndarray:
-        """Rearranges the page numbers of each group of layers into a table with one row for each block.
+        """Rearranges the per-group page numbers into a table with one row for each block.
 
-        A row has the block's pages of the first group, then those of the second, and so on. `PageRun.column` indexes it.
+        A row has the block's pages in the first layer group, then those in the second, and so on. `PageRun.column` indexes
+        it.
         """
         groups = zip(pages, self._pages_per_block, strict=True)
         arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]
@@ -254,7 +255,7 @@ class CachePages:
 
 
 def wait_for_device(device: torch.device) -> None:
-    """Waits for the work in the current stream of a device."""
+    """Waits for the work in a device's current stream."""
     if device.type != "cpu":
         torch.accelerator.current_stream(device).synchronize()
 
@@ -269,7 +270,7 @@ def memory_order(cache: torch.Tensor) -> list[int]:
 def _runs_by_allocation(groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> list[AllocationRuns]:
     """Returns the runs (contiguous pieces) of one block in all layers, grouped by the allocation that contains them.
 
-    The arguments are those of the constructor of `CachePages`.
+    The arguments match the `CachePages` constructor.
     """
     by_address: dict[int, AllocationRuns] = {}
     for group, caches in enumerate(groups):
@@ -285,10 +286,10 @@ def _runs_by_allocation(groups: list[list[torch.Tensor]], pages_per_block: list[
 
 
 def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
-    """Returns the contiguous pieces of one page in a layer's `cache`, in the order of their memory.
+    """Returns the contiguous pieces of one page in a layer's `cache`, in memory order.
 
-    A page has several pieces if its bytes are not adjacent, for example if all keys of the cache precede all values. `column` is
-    the position of the page among those of a block.
+    A page has several pieces if its bytes are not adjacent, for example if all keys in the cache precede all values. `column`
+    is the page's position in its block.
     """
     # These count elements, as PyTorch does.
     run_length = 1

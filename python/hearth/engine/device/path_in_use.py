@@ -1,4 +1,4 @@
-"""The path that a worker's loads really take, as the counters of its GPU show it. Pure: time is passed in."""
+"""The path that a worker's loads actually take, according to its GPU's counters. Pure: time is passed in."""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,7 +10,7 @@ PERIOD_SECONDS = 10
 """Shortest period over which loaded bytes are compared. Two periods in a row must agree on a new path, because a single load
 may use TCP while RDMA connects."""
 SHARE_MIN = 0.25
-"""The share of a period's bytes from which a path counts as used. With this share, TCP already takes most of the time."""
+"""Minimum share of a period's bytes for a path to count as used. With this share, TCP already takes most of the time."""
 
 
 class PathInUse:
@@ -31,9 +31,9 @@ class PathInUse:
         self._path_of_last_period = self.current
 
     def update(self, loaded_bytes: Mapping[str, int], now: float) -> None:
-        """Follows the path that loads take, from the total bytes that each path has loaded so far.
+        """Tracks the path that loads take, from the total bytes that each path has loaded so far.
 
-        A period of measurement ends once it has lasted `PERIOD_SECONDS` and has loads. Its result is the slowest path that has
+        A measurement period ends once it has lasted `PERIOD_SECONDS` and has loads. Its result is the slowest path that has
         carried at least `SHARE_MIN` of its bytes. `current` changes when two periods in a row have the same result.
         """
         period_bytes = {path: loaded_bytes[path] - self._bytes_at_start[path] for path in self._paths}
@@ -54,8 +54,8 @@ class PathInUse:
         self._bytes_at_start = loaded_bytes
 
     def follow_gpudirect(self, *, is_working: bool) -> None:
-        """Changes the path at once when GPUDirect is disabled or works again. The native library reports this, so no period
-        has to confirm it.
+        """Changes the path immediately when GPUDirect is disabled or works again. The native library reports this, so no
+        period has to confirm it.
         """
         if is_working:
             self._select("gpudirect")

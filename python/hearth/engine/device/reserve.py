@@ -1,4 +1,4 @@
-"""The device memory of a worker's transfers, which is taken before the engine measures what is free (INV-HARMLESS).
+"""Device memory for a worker's transfers, reserved before the engine measures free memory (INV-HARMLESS).
 
 Engines give the free memory to their cache, and create adapters only after that. Hearth's plugin for each engine therefore calls
 `reserve_transport` earlier, and the adapter calls `take_reserved`.
@@ -16,17 +16,18 @@ from .worker_transfers import STEP_BYTES_MAX, transport_sizes
 LOAD_DEVICE_BYTES = 3 * BATCH_BYTES
 """Device memory of loads on the portable path: the buffer for one batch, and two temporary copies in `CachePages.scatter`."""
 INDEX_DEVICE_BYTES = 32 << 20
-"""Allowance for the tables of `CachePages` and the indices of a load, whose sizes are unknown until the cache exists. They take
-about 32 bytes for each unit, so this covers 1 GiB in units of 1 KiB."""
+"""Allowance for the `CachePages` tables and a load's indices, whose sizes are unknown until the cache exists. They take about
+32 bytes for each unit, so this covers 1 GiB in 1 KiB units.
+"""
 COPY_DEVICE_BYTES = LOAD_DEVICE_BYTES + GATHER_BYTES_MAX + INDEX_DEVICE_BYTES
 """Device memory of the portable path besides the buffer for saves."""
 
 
 class ReservedTransport:
-    """An open transport, and a placeholder for the device buffers of the portable path.
+    """An open transport, and a placeholder for the portable path's device buffers.
 
-    A worker with the GPU transport needs the placeholder too. The self-test of its cache allocates four blocks, and may still
-    select the portable path.
+    A worker with the GPU transport needs the placeholder too. Its cache self-test allocates four blocks, and may still select
+    the portable path.
     """
 
     def __init__(self, device: torch.device, settings: DeviceSettings, step_bytes: int = 0) -> None:
@@ -52,7 +53,7 @@ class ReservedTransport:
 
     @property
     def save_batch_bytes(self) -> int:
-        """Limit of one copy from the device, on the path that the transport has now. A part of any size fits."""
+        """Maximum size of one copy from the device on the transport's current path. Any part fits."""
         return self._step_batch_bytes if self._transport.gpu else self._save_buffer_bytes
 
     def release(self) -> DeviceTransport:

@@ -1,7 +1,7 @@
-"""The saves of a worker.
+"""A worker's saves.
 
-The device copies blocks directly after the step that has computed them. The engine can therefore reuse the pages at once,
-and never waits for the store. A thread waits for the copies and stores the blocks.
+The device copies blocks right after the step that computed them, so the engine can reuse the pages immediately and never
+waits for the store. A background thread waits for the copies and stores the blocks.
 """
 
 import logging
@@ -23,11 +23,11 @@ from .transfer import SETTLE_SECONDS, CacheId, SegmentTransfer, WorkerPart
 log = logging.getLogger("hearth")
 
 PUT_BYTES = 64 << 20
-"""Size of one put. The client checksums all blocks of a put before it sends the first."""
+"""Size of one put. The client checksums all blocks in a put before it sends the first."""
 JOBS_MAX = 512
-"""Limit of puts in flight. It is half of a client's limit of jobs, so that loads always find a free one."""
+"""Maximum puts in flight. This is half a client's job limit, so that loads can always start a job."""
 AWAITED_SECONDS_MAX = 1
-"""Longest time for which a segment that other engines wait for is held back, so that the other puts of its request end first."""
+"""Maximum time to hold back a segment that other engines wait for, so that its request's other puts finish first."""
 
 ClientFor = Callable[[SegmentTransfer, WorkerPart], Client]
 """Returns the client for a put. The saver calls it on its own thread, because a step may have hundreds of puts."""
@@ -69,7 +69,7 @@ class StagedPut(NamedTuple):
 
 
 class CopiedBatch(NamedTuple):
-    """Saves that one copy brings from the device to their staging memory."""
+    """Saves that move from the device to staging memory in one copy."""
 
     end_event: torch.Event | None
     """`None` if their puts need not wait for the device."""
@@ -77,10 +77,10 @@ class CopiedBatch(NamedTuple):
 
 
 class SegmentSaver:
-    """Saves blocks from the caches of a worker. The public methods are for the engine's thread, and only `close` waits.
+    """Saves blocks from a worker's caches. The engine thread calls the public methods, and only `close` blocks.
 
-    If the staging memory has no space for all segments of a request, the first ones are saved, because later ones are useless
-    without them. The adapter takes the skipped segments, and passes them again later.
+    If staging memory cannot hold all of a request's segments, the first ones are saved, because later ones are useless
+    without them. The adapter collects the skipped segments and retries them later.
     """
 
     def __init__(self, caches: Mapping[CacheId, CachePages], staging: StagingBuffer, stream: CopyStream, timeout_ms: int) -> None:
@@ -105,7 +105,7 @@ class SegmentSaver:
     def save(
         self, transfers: list[tuple[SegmentTransfer, WorkerPart]], client_for: ClientFor, held_step: int | None = None
     ) -> bool:
-        """Starts to save this worker's share of some transfers, and returns without waiting.
+        """Starts saving this worker's share of the transfers, and returns without waiting.
 
         The copies from the pages to staging memory are queued in the current stream, so later work in that stream may overwrite
         the pages. The saver's thread stores the blocks once they are copied, with the clients that `client_for` returns. With
@@ -122,8 +122,8 @@ class SegmentSaver:
                 end_event = self._stream.to_host([save.blocks for save in saves])
                 copied_batches.append(CopiedBatch(end_event, saves))
         except Exception:
-            # For example, the device has no memory left. The puts count as failed, which releases their staging memory for later
-            # saves. The copies that have started must end first, because they write to that memory.
+            # For example, the device has no memory left. The puts count as failed, which releases their staging memory for
+            # later saves. The copies that have started must finish first, because they write to that memory.
             self._stream.synchronize()
             for save in staged:
                 self._unsent.extend(save.puts())
@@ -136,13 +136,15 @@ class SegmentSaver:
         return all(save.blocks.is_complete for save in staged)
 
     def release(self, held_step: int, accepted_requests: set[str]) -> None:
-        """Starts to store the blocks of some requests that a step has held, if any. Its other blocks count as failed."""
+        """Starts storing the blocks held at `held_step` for `accepted_requests`, if any. The step's other blocks count as
+        failed.
+        """
         if held_step in self._held:
             batches, client_for = self._held.pop(held_step)
             self._start_sending(batches, client_for, accepted_requests)
 
     def process_completions(self) -> None:
-        """Releases the staging memory of the puts that have ended, and counts their results. The adapter calls this regularly."""
+        """Releases the staging memory of finished puts, and counts their results. The adapter calls this regularly."""
         for job in self._queue.drain():
             put = self._sent.pop(job)
             self._finish_put(put, results=list(job.result()))
@@ -151,7 +153,7 @@ class SegmentSaver:
 
     @property
     def is_idle(self) -> bool:
-        """Whether `process_completions` has seen the end of all saves."""
+        """Whether `process_completions` has seen all saves finish."""
         return self._staging.free_bytes == self._staging.size_bytes
 
     @property
@@ -169,7 +171,7 @@ class SegmentSaver:
         return skipped
 
     def take_counts(self) -> Counter[str]:
-        """Returns the counters of saved, failed and skipped blocks and of saved bytes since the last call."""
+        """Returns the saved, failed and skipped block counts and the saved bytes since the last call."""
         counts = self._counts
         self._counts = Counter()
         return counts
@@ -191,9 +193,9 @@ class SegmentSaver:
         self.process_completions()
 
     def _finish_put(self, put: StagedPut, results: list[bool]) -> None:
-        """Counts the results of a put, and releases the staging memory of its save if it was that save's last put.
+        """Counts a put's results, and releases its save's staging memory if it was that save's last put.
 
-        `results` has whether each key was stored, and is empty if the put was never sent.
+        `results` indicates whether each key was stored, and is empty if the put was never sent.
         """
         save = put.save
         save.finished_puts += 1
@@ -229,7 +231,7 @@ class SegmentSaver:
         return staged
 
     def _stage_snapshot(self, parts: list[tuple[SegmentTransfer, WorkerPart]]) -> list[StagedSave]:
-        """Reserves staging memory for the parts of one snapshot that this worker writes.
+        """Reserves staging memory for the snapshot parts that this worker writes.
 
         Skips all of them if the free memory is too small, because an incomplete snapshot is useless.
         """
@@ -255,7 +257,7 @@ class SegmentSaver:
         """
         cache = self._caches[transfer.cache]
         key_bytes = self._key_bytes(transfer)
-        # The keys of a put must be consecutive. A worker that takes turns with others has no consecutive keys.
+        # A put's keys must be consecutive. A worker that alternates with other writers has no consecutive keys.
         put_keys_max = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
 
         staged = []
@@ -290,7 +292,7 @@ class SegmentSaver:
         first_segment = transfer.depth + first_position
         end_segment = transfer.depth + len(transfer.keys)
         run = (transfer.request, end_segment)
-        # Each piece of the layers has its own transfer of this run, and the earliest skipped segment counts.
+        # Each layer piece has its own transfer for this run, and the earliest skipped segment counts.
         self._skipped[run] = min(first_segment, self._skipped.get(run, first_segment))
 
     def _batches(self, staged: list[StagedSave]) -> Iterator[list[StagedSave]]:
@@ -314,7 +316,7 @@ class SegmentSaver:
         sending.add_done_callback(self._record_failure)
 
     def _record_failure(self, sending: Future[None]) -> None:
-        """Records the exception of a call of `_send`, if it has raised one."""
+        """Records the exception from a `_send` call, if it raised one."""
         if error := sending.exception():
             log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
             self.problem = problem_of_error("saves have failed within Hearth's adapter", error)
@@ -377,19 +379,19 @@ class SegmentSaver:
         job.notify(self._queue)
 
     def _key_bytes(self, transfer: SegmentTransfer) -> int:
-        """Returns the size of the block under each key of a transfer."""
+        """Returns a transfer's block size per key."""
         return transfer.key_blocks * self._caches[transfer.cache].block_bytes
 
 
 def _own_positions(transfer: SegmentTransfer, part: WorkerPart) -> range:
-    """Returns the positions of the keys in a transfer that this worker writes. Workers with equal data take turns."""
+    """Returns the positions of the keys in a transfer that this worker writes. Workers with identical data write round-robin."""
     return part.own_positions(transfer.depth, len(transfer.keys))
 
 
 def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: bool) -> list[slice]:
-    """Divides `row_count` rows of staging memory into puts of at most `put_keys_max` rows, and returns the rows of each put.
+    """Divides `row_count` rows of staging memory into puts of at most `put_keys_max` rows, and returns each put's rows.
 
-    If other engines wait for the first row, that row has a put of its own, because it is stored last.
+    If other engines wait for the first row, that row gets a separate put, because it is stored last.
     """
     puts = []
     first_shared_row = 0
@@ -402,7 +404,7 @@ def _split_into_puts(row_count: int, put_keys_max: int, *, is_first_awaited: boo
 
 
 def _pages_at(transfer: SegmentTransfer, positions: range) -> Sequence[Sequence[int]]:
-    """Returns the page numbers of the keys at `positions` in a transfer, by group of layers."""
+    """Returns the page numbers of the keys at `positions` in a transfer, by layer group."""
     if len(positions) == len(transfer.keys):
         return transfer.pages
     pages = []

@@ -1,9 +1,9 @@
-"""The self-test of the GPU transport: a pattern passes through each path, and is compared with PyTorch's indexing.
+"""The GPU transport's self-test: a pattern passes through each path, and is compared with PyTorch's indexing.
 
-"The kernel" is the transport's CUDA kernel, which copies blocks to and from the pages of a cache and checksums them.
+"The kernel" is the transport's CUDA kernel, which copies blocks to and from cache pages and checksums them.
 
-A worker runs the test in a child process first, because a kernel that faults ruins the CUDA context of its process. As a
-program, the test checks a host without an engine:
+A worker runs the test in a child process first, because a kernel that faults corrupts the process's CUDA context. Run as a
+command, the test checks a host without an engine:
 
     python -m hearth.engine.device.self_test 127.0.0.1:7400 --device cuda:0
 """
@@ -28,18 +28,19 @@ CHILD_COMMAND = [sys.executable, "-m", "hearth.engine.device.self_test"]
 CHILD_SECONDS_MAX = 120
 """Limit of the child process, which imports PyTorch and opens a context while all other workers do the same."""
 PROBE_TIMEOUT_MS = 5_000
-"""Limit of each connection to a node, and of each transfer of a pattern."""
+"""Timeout for each node connection and each pattern transfer."""
 PATTERN_LAYERS = 3
-"""Number of layers of the cache with the pattern."""
+"""Number of layers in the pattern cache."""
 PATTERN_PAGES = 4
-"""Number of pages in each of these layers: two that are sent, one that is loaded, and page 0."""
+"""Pages per layer: two that are sent, one that is loaded, and page 0."""
 PAGE_BYTES = 256 << 10
-"""A size of the pattern's pages with which the kernel divides a block among its groups of threads."""
+"""A pattern page size at which the kernel splits a block across its thread groups."""
 ODD_PAGE_BYTES = 1_001
 """A size of the pattern's pages with which the kernel copies byte by byte."""
 CHILD_RING_BYTES = 8 << 20
-"""Size of the GPU transport's ring in the child process. A quarter of the ring is for saves, and holds two blocks of the
-pattern. The kernel therefore writes a third block directly to host memory, which tests that case too."""
+"""Size of the GPU transport's ring in the child process. A quarter of the ring is for saves, and holds two pattern blocks.
+The kernel therefore writes a third block directly to host memory, which tests that case too.
+"""
 PORTABLE_FIX = "report this with the output of `nvidia-smi`"
 
 
@@ -48,7 +49,7 @@ class SelfTestResult:
     """What works on this host."""
 
     paths: list[str] = field(default_factory=list)
-    """The paths that have delivered the pattern. There are none if no node has answered."""
+    """The paths that delivered the pattern. Empty if no node responded."""
     problems: list[str] = field(default_factory=list)
     """The failures of shared memory and TCP, with nodes that offer these transports."""
     rdma_problem: str | None = None
@@ -60,7 +61,8 @@ class SelfTestResult:
 def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -> SelfTestResult:
     """Runs `check_paths` in a new process, and waits for its result.
 
-    A CUDA kernel that faults ruins the context of its process, so the worker does not run the test itself before this has passed.
+    A CUDA kernel that faults corrupts the process's context, so the worker runs the test itself only after the child has
+    passed.
 
     Raises:
         DeviceError: The test has failed, crashed or taken too long.
@@ -167,9 +169,9 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
 def _check_transport(gpu: Gpu, client: AdapterClient, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
     """Checks that random bytes arrive unchanged after a round trip from `cache` to a node by `transport`.
 
-    `memory` has the bytes of `cache`. The pages 3 and 2 of each layer are sent, and loaded into the pages 1 and 0. Returns the
-    path that the load has taken; `None` if no node that answers has the transport. Wrong bytes through GPUDirect disable
-    GPUDirect and repeat the test. On any other path they raise `DeviceError`.
+    `memory` backs `cache`. Each layer's pages 3 and 2 are sent, and loaded into pages 1 and 0. Returns the path that the load
+    has taken; `None` if no responding node supports the transport. Wrong bytes through GPUDirect disable GPUDirect and repeat
+    the test. On any other path they raise `DeviceError`.
     """
     memory.copy_(_pattern(memory.numel(), memory.device).view_as(memory))
     expected = memory.clone()
@@ -204,7 +206,7 @@ def _pattern(size_bytes: int, device: torch.device) -> torch.Tensor:
 
 
 def main() -> None:
-    """Runs the self-test as a program.
+    """Runs the self-test as a command.
 
     Prints the result as JSON, or the reason for a failure as the last line of standard error.
     """
@@ -226,7 +228,7 @@ def main() -> None:
         first_line = str(error).partition("\n")[0]
         print(first_line, file=sys.stderr, flush=True)
         os._exit(1)
-    # An orderly end would only delay the worker, which waits for this process.
+    # A graceful shutdown would only delay the worker, which waits for this process.
     os._exit(0)
 
 

@@ -1,4 +1,4 @@
-"""Staging memory in the host, and copies between it and a worker's cache: with PyTorch, or by the GPU transport."""
+"""Host staging memory, and copies between it and a worker's cache, using PyTorch or the GPU transport."""
 
 import ctypes
 import logging
@@ -19,16 +19,16 @@ log = logging.getLogger("hearth")
 UNIT_BYTES = 64 << 10
 """Staging memory is reserved in multiples of this size."""
 MADV_WIPEONFORK = 18
-"""The advice of madvise(2) with which a forked child gets zeros. The module `mmap` lacks it."""
+"""The madvise(2) advice that gives a forked child zeroed pages. The `mmap` module does not define it."""
 
 
 @dataclass
 class StagedBlocks:
-    """Some blocks of a cache, and their staging memory."""
+    """A set of cache blocks and their staging memory."""
 
     cache: CachePages
     pages: Sequence[Sequence[int]]
-    """The page numbers of each group of layers."""
+    """The page numbers for each layer group."""
     rows: torch.Tensor
     """The staging memory, with one row for each key."""
     snapshots: list[Snapshot] | None = None
@@ -50,10 +50,10 @@ class StagedBlocks:
 
 
 class StagingBuffer:
-    """Host memory for blocks in flight. It is allocated at the start of the engine: a device can copy asynchronously only
-    to pinned memory, and pinning takes longer than a step of the engine.
+    """Host memory for blocks in flight. It is allocated at engine startup: a device can copy asynchronously only to pinned
+    memory, and pinning takes longer than an engine step.
 
-    With PyTorch's device `meta`, whose tensors have no data, the buffer allocates nothing. It then only counts and limits the
+    With PyTorch's `meta` device, whose tensors have no data, the buffer allocates nothing. It then only counts and limits the
     use of the staging memory that the GPU transport owns.
     """
 
@@ -95,7 +95,7 @@ class StagingBuffer:
 
 
 class CopyStream:
-    """Copies in one direction between staging memory and a device. On a CPU they are complete at once, and have no events.
+    """Copies in one direction between staging memory and a device. On a CPU they complete immediately, and have no events.
 
     The bus transfers only contiguous memory asynchronously, so the device assembles and splits blocks in a buffer.
     """
@@ -117,20 +117,20 @@ class CopyStream:
             torch.accelerator.set_device_index(self.device.index)
 
     def record_engine_event(self) -> torch.Event | None:
-        """Returns an event that passes when the work that the engine has queued so far is done; `None` on a CPU.
+        """Returns an event that completes when the work that the engine has queued so far is done; `None` on a CPU.
 
         Call it on the engine's thread.
         """
         return torch.accelerator.current_stream().record_event() if self._stream else None
 
     def to_host(self, batch: list[StagedBlocks]) -> torch.Event | None:
-        """Starts to copy the pages of a batch to their staging memory. Returns the event of the copy's end; `None` on a CPU.
+        """Starts copying a batch's pages to staging memory. Returns the copy's completion event; `None` on a CPU.
 
-        Call it on the engine's thread. The batch must fit into `batch_bytes` when the size of each element is rounded up to
+        Call it on the engine's thread. The batch must fit into `batch_bytes` when each element's size is rounded up to
         `UNIT_BYTES`.
 
-        The device gathers the pages in the engine's stream, so the next step may overwrite them. The much slower copy to the host
-        runs beside that step.
+        The device gathers the pages in the engine's stream, so the next step may overwrite them. The much slower copy to the
+        host overlaps with that step.
         """
         if self._stream is None:
             for blocks in batch:
@@ -155,7 +155,7 @@ class CopyStream:
         return rows.numpy()
 
     def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> torch.Event | None:
-        """Starts to copy the staging memory `rows` to pages. Returns the event of the copy's end; `None` on a CPU.
+        """Starts copying the staging memory `rows` to pages. Returns the copy's completion event; `None` on a CPU.
 
         The copy does not wait for the engine's stream, so the engine must not be using these pages.
         """
@@ -176,7 +176,7 @@ class CopyStream:
     def _gather(self, batch: list[StagedBlocks]) -> list[torch.Tensor]:
         """Queues the copies of a batch's pages into the contiguous buffer on the device.
 
-        Returns the slice of that buffer for each element of the batch. Adjacent elements of the same cache share one copy.
+        Returns the slice of that buffer for each batch element. Adjacent elements from the same cache share one copy.
         """
         sources: list[torch.Tensor] = []
         end_byte = 0
@@ -247,7 +247,7 @@ class DirectStream(CopyStream):
 
 
 def count_units(size_bytes: int) -> int:
-    """Returns the number of units of staging memory that some bytes take."""
+    """Returns the number of staging memory units that `size_bytes` occupies."""
     return (size_bytes + UNIT_BYTES - 1) // UNIT_BYTES
 
 
@@ -268,7 +268,7 @@ def _allocate(size_bytes: int, device: torch.device) -> torch.Tensor:
 
 
 def _advise(memory: torch.Tensor, advice: int) -> None:
-    """Calls madvise(2) for the whole pages of a tensor of bytes. A refusal is logged."""
+    """Calls madvise(2) for the whole pages in a byte tensor. A failure is logged."""
     head_bytes = -memory.data_ptr() % mmap.PAGESIZE
     size_bytes = (memory.numel() - head_bytes) // mmap.PAGESIZE * mmap.PAGESIZE
     libc = ctypes.CDLL(None, use_errno=True)
@@ -277,7 +277,7 @@ def _advise(memory: torch.Tensor, advice: int) -> None:
 
 
 def _joined_pages(members: list[StagedBlocks]) -> list[list[int]]:
-    """Concatenates the page numbers of all `members`, separately for each group of layers, so that one copy serves them all."""
+    """Concatenates the page numbers of all `members`, separately for each layer group, so that one copy serves them all."""
     pages_by_member = [blocks.pages for blocks in members]
     pages_by_group = zip(*pages_by_member, strict=True)
     return [list(chain.from_iterable(of_group)) for of_group in pages_by_group]

@@ -10,13 +10,13 @@ from ..identity.origin import BlockOrigin
 SEGMENT_GROUPS = -1
 """Stands for all groups of layers that are stored in segments."""
 SETTLE_SECONDS = 0.05
-"""Time in which all workers of an engine store their parts of a block."""
+"""Time allowed for all engine workers to store their parts of a block."""
 SHARED_LENGTH_FACTOR = 4
 """A request waits for the load of another one only if that is at most this many times as long as its own."""
 
 
 class CacheId(NamedTuple):
-    """Names the layers of a worker that are stored as one part."""
+    """Identifies the layers on a worker that are stored as one part."""
 
     group: int = SEGMENT_GROUPS
     """The engine's number of a group with a window or a state, or `SEGMENT_GROUPS`."""
@@ -29,19 +29,19 @@ SEGMENT_CACHE = CacheId(SEGMENT_GROUPS)
 
 @dataclass(frozen=True)
 class WorkerPart:
-    """The part of a segment or a snapshot in which one cache of a worker is stored."""
+    """The segment or snapshot part that stores one worker cache."""
 
     index: int
-    """Position among the parts of a segment, or among the windows and states of a snapshot."""
+    """Position among a segment's parts, or among a snapshot's windows and states."""
     writers: int = 1
-    """Number of workers with these data. They take turns to write, and all read the same part."""
+    """Number of workers that hold this data. They write round-robin, and all read the same part."""
     turn: int = 0
     """The worker writes each segment for which `position in the prompt % writers == turn`."""
 
     def own_positions(self, depth: int, count: int) -> range:
-        """Returns the indices of the segments that this worker writes, among `count` consecutive segments of a prompt.
+        """Returns the indices of the segments that this worker writes, among `count` consecutive prompt segments.
 
-        `depth` is the position of the first of these segments in the prompt. Workers with equal data take turns by that position.
+        `depth` is the first segment's position in the prompt. Workers with identical data write round-robin by that position.
         """
         first_position = (self.turn - depth) % self.writers
         return range(first_position, count, self.writers)
@@ -53,15 +53,14 @@ BlockKind = Literal["segment", "due snapshot", "transient snapshot"]
 
 @dataclass(frozen=True)
 class SegmentTransfer:
-    """Consecutive segments of a request, or a piece of one of its snapshots, to transfer between a cache and Hearth."""
+    """A request's consecutive segments, or one snapshot piece, to transfer between a cache and Hearth."""
 
     request: str
     keys: list[bytes]
     pages: list[Sequence[int]]
-    """The page numbers of each group of layers, with the same number of pages per block. Page 0 stands for one that is
-    not needed."""
+    """The page numbers for each layer group, with the same page count per block. Page 0 marks a page that is not needed."""
     key_blocks: int = 1
-    """Number of the engine's blocks under each key, or of the pages of a window."""
+    """Engine blocks per key, or pages per window."""
     depth: int = 0
     """Position of the first segment in its prompt."""
     retention: Retention = field(default_factory=Retention)
@@ -81,10 +80,10 @@ class SegmentTransfer:
 
     @property
     def counted_blocks(self) -> int:
-        """Number of blocks that each key of this transfer adds to the metrics.
+        """Number of blocks that each key in this transfer adds to the metrics.
 
         A segment counts as the engine's blocks in it, and a window or a state as one block. If the layers are divided into
-        pieces, only the transfer of the first piece counts, so that no block is counted twice.
+        pieces, only the first piece's transfer counts, so that no block is counted twice.
         """
         if self.cache.piece > 0:
             return 0
@@ -115,15 +114,15 @@ class PlannedLoad:
     compute_seconds: float | None = None
     """Time to compute the blocks instead, if it is known."""
     urgency: Urgency = "normal"
-    """Its priority among the loads of a worker, and in the queues of nodes."""
+    """The load's priority on the worker and in node queues."""
 
     @property
     def key_count(self) -> int:
-        """Number of the keys of all transfers."""
+        """Total key count across all transfers."""
         return sum(len(transfer.keys) for transfer in self.transfers)
 
     def count_blocks(self, keys: int) -> tuple[int, int]:
-        """Returns the numbers of loaded and of missing blocks for the metrics, if only the first `keys` keys have arrived."""
+        """Returns the loaded and missing block counts for the metrics, if only the first `keys` keys have arrived."""
         leading_blocks = 0
         other_blocks = 0
         remaining_keys = keys

@@ -1,4 +1,4 @@
-"""The GPU transport of one worker: its start with the self-test, and the report of the paths that it uses."""
+"""A worker's GPU transport: startup, the self-test, and reports on the paths in use."""
 
 import fcntl
 import json
@@ -25,7 +25,7 @@ log = logging.getLogger("hearth")
 
 
 class StatusFile(NamedTuple):
-    """The report of a worker for `hearth doctor`. It is locked as long as `file` is open."""
+    """A worker's report for `hearth doctor`. It is locked as long as `file` is open."""
 
     path: Path
     file: TextIO
@@ -34,8 +34,8 @@ class StatusFile(NamedTuple):
 class DeviceTransport:
     """Selects how blocks move between a worker's device and Hearth, and reports the paths in use.
 
-    The fast way is the GPU transport, `hearth.Gpu`. The alternative is the *portable path*, on which PyTorch copies blocks
-    through staging memory. A failure of the GPU transport at its start selects the portable path, and is not raised.
+    The fast path is the GPU transport, `hearth.Gpu`. The alternative is the *portable path*, on which PyTorch copies blocks
+    through staging memory. If the GPU transport fails at startup, the worker falls back to the portable path without raising.
     """
 
     def __init__(self, device: torch.device, settings: EngineSettings, sizes: dict[str, int] | None) -> None:
@@ -73,7 +73,7 @@ class DeviceTransport:
             self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
 
     def connect(self) -> AdapterClient:
-        """Returns a client with connections of its own, which the caller closes. The first call reuses that of the self-test."""
+        """Returns a client with its own connections, which the caller closes. The first call reuses the self-test's client."""
         if self._first_client is None:
             return AdapterClient(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
         client = self._first_client
@@ -84,7 +84,7 @@ class DeviceTransport:
         """Registers the engine's caches with the GPU transport, tests them, and reports the paths. A failure selects the
         portable path.
 
-        Each cache comes with the greatest number of its blocks under one key. `page_count` is the number of pages in a cache.
+        Each cache comes with its maximum block count per key. `page_count` is the number of pages in a cache.
         """
         for cache, _ in caches:
             cache.upload_tables()
@@ -109,10 +109,10 @@ class DeviceTransport:
         self.report_changes()
 
     def take_loaded_bytes(self, total_bytes: int) -> dict[str, int]:
-        """Returns the bytes that each path has loaded since the last call, and reports a change of the paths.
+        """Returns the bytes that each path has loaded since the last call, and reports any path change.
 
-        `total_bytes` is the size of the loads that have finished meanwhile. Only the portable path uses it, which has no
-        counters.
+        `total_bytes` is the size of the loads that have finished meanwhile. Only the portable path uses it, because that path
+        has no counters.
         """
         if self.gpu is None:
             return {"portable": total_bytes}
@@ -217,12 +217,12 @@ class DeviceTransport:
         self.close()
         problem = ". ".join(problems) or None
         self.problem = None
-        # Without paths, no node has answered yet, which slows nothing.
+        # No paths means that no node has responded yet, which slows nothing down.
         if problem and paths:
             fix = "remove that cause and restart the engine; `hearth doctor` on its host checks the GPUs and the NICs"
             self.problem = EngineProblem("sharing", f"a GPU loads through {', '.join(paths)}: {problem}", fix)
         status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "bytes_per_second": rates, "problem": problem}
-        # The folder need not exist, or be writable for an engine.
+        # The directory may be missing, or not writable by the engine.
         with suppress(OSError):
             if folder := socket_dir():
                 _remove_unlocked_reports(Path(folder))
@@ -254,7 +254,7 @@ def _describe_path(path: str, rates: dict[str, float]) -> str:
 def _remove_unlocked_reports(folder: Path) -> None:
     """Removes the files for `hearth doctor` that killed workers have left. A running worker holds a lock on its file."""
     for path in folder.glob("*.gpu"):
-        # With `O_NONBLOCK`, a named pipe in the folder cannot block the worker.
+        # With `O_NONBLOCK`, a named pipe in the directory cannot block the worker.
         with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK)) as file:
             # This raises an error as long as the worker runs.
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

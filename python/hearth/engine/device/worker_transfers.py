@@ -1,4 +1,4 @@
-"""The start of a worker's loads and saves: the sizes of its staging memory, its connections, its loader and its saver."""
+"""Setup for a worker's loads and saves: staging memory sizes, connections, the loader and the saver."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -25,16 +25,16 @@ log = logging.getLogger("hearth")
 LOAD_BYTES_MAX = 2 * REQUESTED_BYTES_MAX
 """Limit of the staging memory for loads. One half receives blocks while the other is copied to the device."""
 STAGING_BYTES_MAX = 4 << 30
-"""Limit of the staging memory for loads and saves together, which is the most that a node maps of one client."""
+"""Maximum staging memory for loads and saves together. A node maps at most this amount per client."""
 SEGMENT_AND_SNAPSHOT_BYTES_MAX = STAGING_BYTES_MAX // 2
 STEP_BYTES_MAX = 1 << 30
-"""Limit of the GPU memory in which the blocks of one step wait for the bus."""
+"""Maximum GPU memory in which one step's blocks wait for the bus."""
 PIN_FIX = "raise `ulimit -l`, or the memory limit of the container"
 
 
 @dataclass(frozen=True)
 class StagingSizes:
-    """The staging memory of one worker, and its largest copies."""
+    """A worker's staging memory size and maximum copy sizes."""
 
     load_bytes: int
     save_bytes: int
@@ -49,9 +49,9 @@ class StagingSizes:
 
     @classmethod
     def of_parts(cls, settings: DeviceSettings, part_sizes: Sequence[int]) -> Self:
-        """Returns the largest sizes of the staging memory and of its copies that the settings allow.
+        """Returns the largest staging memory and copy sizes that the settings allow.
 
-        `part_sizes` has, for each of the worker's caches, the size of its part of one segment or snapshot.
+        `part_sizes` holds each worker cache's part size for one segment or snapshot.
 
         Raises:
             UnsupportedError: A part is too large.
@@ -94,7 +94,7 @@ class StagingSizes:
         )
 
     def halved(self) -> Self:
-        """Returns sizes with half of the staging memory, as far as one part can be loaded and one snapshot can be saved.
+        """Returns sizes with half the staging memory, as long as one part can still be loaded and one snapshot can be saved.
 
         Raises:
             UnsupportedError: The staging memory cannot be smaller.
@@ -107,7 +107,7 @@ class StagingSizes:
 
 
 class WorkerTransfers:
-    """The loader and the saver of one worker, with their connections."""
+    """A worker's loader and saver, with their connections."""
 
     def __init__(
         self, transport: DeviceTransport, caches: Mapping[CacheId, CachePages], sizes: StagingSizes, settings: DeviceSettings
@@ -139,7 +139,7 @@ class WorkerTransfers:
         self.saver = SegmentSaver(caches, save_staging, save_stream, settings.save_timeout_ms)
 
     def report_problems(self, reporter: ProblemReporter) -> None:
-        """Reports what limits the transfers of this worker now."""
+        """Reports what currently limits this worker's transfers."""
         reporter.set_problem("path", self.transport.problem)
         reporter.set_problem("pin", self._pin_problem)
         reporter.set_problem("staging", self.saver.skips.problem)
@@ -147,7 +147,7 @@ class WorkerTransfers:
         reporter.set_problem("saver", self.saver.problem)
 
     def close(self, save_seconds: float | None = None) -> None:
-        """Ends the loads, waits for running saves until their deadlines or for `save_seconds`, and closes the connections."""
+        """Cancels the loads, waits for running saves until their deadlines or for `save_seconds`, and closes the connections."""
         self.loader.close()
         self.saver.close(save_seconds)
         self.load_client.close()
@@ -156,7 +156,7 @@ class WorkerTransfers:
 
 
 def transport_sizes(settings: DeviceSettings, step_bytes: int = 0) -> dict[str, int] | None:
-    """Returns the keyword arguments of `hearth.Gpu` for a `DeviceTransport`; `None` if the settings select the portable path.
+    """Returns the `hearth.Gpu` keyword arguments for a `DeviceTransport`; `None` if the settings select the portable path.
 
     `step_bytes` is the size of the blocks that the engine saves in its own stream after one step.
     """
@@ -201,10 +201,10 @@ def _allocate_staging(
 
 
 def _half_of_staging(settings: DeviceSettings) -> int:
-    """Returns half of the staging memory that the settings allow, rounded down to a power of two."""
+    """Returns half the staging memory that the settings allow, rounded down to a power of two."""
     return _power_of_two_within(min(settings.staging_bytes, STAGING_BYTES_MAX)) // 2
 
 
 def _power_of_two_within(size_bytes: int) -> int:
-    """Rounds a size down to a power of two. PyTorch would round any other size of pinned memory up, beyond the limit."""
+    """Rounds a size down to a power of two. PyTorch would round any other pinned allocation size up, beyond the limit."""
     return (1 << size_bytes.bit_length()) // 2

@@ -13,7 +13,7 @@ Checksums = dict[str, str]
 
 
 class RankChecksums(NamedTuple):
-    """The checksums of the parameters of one rank."""
+    """One rank's parameter checksums."""
 
     fixed: str
     """The checksum of all parameters that stay on this rank."""
@@ -33,7 +33,7 @@ def combine_ranks(ranks: Iterable[RankChecksums]) -> Checksums:
 
 
 def combine_known_ranks(ranks: Sequence[RankChecksums | None]) -> Checksums | None:
-    """Like `combine_ranks`, but returns `None` if the checksums of a rank are unknown."""
+    """Like `combine_ranks`, but returns `None` if any rank's checksums are unknown."""
     known_ranks = [rank for rank in ranks if rank is not None]
     return combine_ranks(known_ranks) if len(known_ranks) == len(ranks) else None
 

@@ -1,11 +1,11 @@
-"""The computation of checksums on the device that has the parameters, with portable operations of PyTorch.
+"""Checksum computation on the device that holds the parameters, using portable PyTorch operations.
 
 The tensors are read in pieces, through buffers of five times `PIECE_BYTES`. Each piece yields eight bytes, and the host waits
 once for all of them.
 
-A piece has a multilinear hash: the sum of its 32-bit words modulo 2**64, each multiplied by a random 64-bit key of its position.
-Two different pieces have the same sum with a probability of at most 2**-32, because the difference of two words has fewer than
-32 trailing zeros. Sums of integers do not depend on the order of additions, so all devices agree.
+A piece has a multilinear hash: the sum of its 32-bit words modulo 2**64, each multiplied by a random 64-bit key for its
+position. Two different pieces have the same sum with a probability of at most 2**-32, because the difference of two words has
+fewer than 32 trailing zeros. Integer sums do not depend on the addition order, so all devices agree.
 """
 
 import hashlib
@@ -24,18 +24,18 @@ PIECE_BYTES = 16 << 20
 """Limit of a piece. With smaller pieces, a GPU would wait for Python to launch the next kernel."""
 WORD_BYTES = 4
 INTEGER_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-"""An integer type of each size in bytes. PyTorch cannot copy some quantized types, and might alter the bits of a NaN."""
+"""An integer type for each size in bytes. PyTorch cannot copy some quantized types, and might alter the bits of a NaN."""
 
 NamedTensor = tuple[str, torch.Tensor]
 
 
 class MovableExperts(NamedTuple):
-    """The experts of one layer on one rank, which the engine's load balancer (EPLB) exchanges with those of other ranks."""
+    """One layer's experts on one rank, which the engine's load balancer (EPLB) may exchange with other ranks."""
 
     layer: str
     """A name that is equal on all ranks that exchange these experts."""
     tensors: Sequence[torch.Tensor]
-    """Views of the start of some parameters. *Shape*: the first dimension is the slot of an expert."""
+    """Views of the parameters' leading elements. *Shape*: the first dimension is the expert slot."""
     logical_ids: Sequence[int]
     """The number within the model of the expert in each slot, which is negative for an empty slot."""
 
@@ -58,7 +58,7 @@ def checksum_rank(parameters: Iterable[NamedTensor], experts: Sequence[MovableEx
 def _fixed_tensors(
     parameters: Iterable[NamedTensor], experts: Sequence[MovableExperts], device: torch.device
 ) -> list[NamedTensor]:
-    """Returns the tensors of the parameters on a device without the movable experts, in the order of their names."""
+    """Returns the parameter tensors on a device, sorted by name and excluding the movable experts."""
     movable = {tensor.data_ptr(): tensor for layer in experts for tensor in layer.tensors}
     fixed = []
     for name, tensor in _plain_tensors(parameters):
@@ -74,7 +74,7 @@ def _fixed_tensors(
 
 
 def _plain_tensors(tensors: Iterable[NamedTensor]) -> Iterator[NamedTensor]:
-    """Replaces each tensor that wraps others by those, such as the values and the scales of a weight of TorchAO."""
+    """Replaces each wrapper tensor with its inner tensors, such as a TorchAO weight's values and scales."""
     for name, tensor in tensors:
         if is_traceable_wrapper_subclass(tensor):
             members, _ = tensor.__tensor_flatten__()
@@ -84,7 +84,9 @@ def _plain_tensors(tensors: Iterable[NamedTensor]) -> Iterator[NamedTensor]:
 
 
 def _checksum_groups(groups: list[list[NamedTensor]], device: torch.device) -> list[str]:
-    """Returns a checksum of each group, which covers the names, the order, the shapes, the types and the bytes of its tensors."""
+    """Returns a checksum for each group, which covers the names, the order, the shapes, the types and the bytes of its
+    tensors.
+    """
     largest_bytes = max((tensor.nbytes for group in groups for _, tensor in group), default=0)
     hasher = PieceHasher(min(largest_bytes, PIECE_BYTES), device)
     piece_counts = []
@@ -127,7 +129,7 @@ class PieceHasher:
         self._sums: list[torch.Tensor] = []
 
     def add(self, piece: torch.Tensor) -> None:
-        """Queues the computation of the sum of a piece."""
+        """Queues the computation of a piece's sum."""
         integers = piece.view(INTEGER_TYPES[piece.element_size()])
         word_count = ceil(piece.nbytes / WORD_BYTES)
         if piece.nbytes % WORD_BYTES != 0:
@@ -150,6 +152,6 @@ class PieceHasher:
 
 @cache
 def _random_keys(count: int) -> torch.Tensor:
-    """Returns the first keys of a sequence that is equal in all processes, unlike the random numbers of PyTorch."""
+    """Returns the first keys of a sequence that is identical in all processes, unlike PyTorch's random numbers."""
     content = hashlib.shake_128(b"hearth parameters").digest(count * torch.int64.itemsize)
     return torch.frombuffer(bytearray(content), dtype=torch.int64)

@@ -1,4 +1,4 @@
-"""What an engine may have in its own caches, and which of that is stale.
+"""Tracking of what an engine's prefix and encoder caches may hold, and which entries are stale.
 
 A block is *stale* if it does not have the engine's current origin. So is every block that the engine computes on top of it. The
 engine keeps using stale blocks until its caches are emptied, and none of them may be saved (INV-SAME, INV-REVOKE).
@@ -14,7 +14,7 @@ PROMPTS_MAX = 1 << 16
 
 @dataclass
 class CachedPrompts:
-    """A superset of the prompts in an engine's own caches. Each is represented by the hash of its first block."""
+    """A superset of the prompts in an engine's caches. Each is represented by its first block's hash."""
 
     has_blocks: bool = False
     """Whether there is any prompt. A short one may have no hash yet."""
@@ -22,7 +22,7 @@ class CachedPrompts:
     has_others: bool = False
     """Whether the caches may have prompts that are not in `first_blocks`."""
     has_media: bool = False
-    """Whether the cache of the encoder has embeddings, such as those of images."""
+    """Whether the encoder cache holds embeddings, such as image embeddings."""
 
     @property
     def is_empty(self) -> bool:
@@ -50,7 +50,7 @@ class CachedPrompts:
 
 
 class EngineCache:
-    """The content of all caches of an engine, including the blocks of its running requests."""
+    """The content of all engine caches, including running requests' blocks."""
 
     def __init__(self) -> None:
         self.current = CachedPrompts()
@@ -76,14 +76,14 @@ class EngineCache:
         self.current = CachedPrompts()
 
     def remove_blocks(self) -> None:
-        """Records that the engine has dropped all blocks. The cache of the encoder has a reset of its own."""
+        """Records that the engine has dropped all blocks. The encoder cache is reset separately."""
         self.current = CachedPrompts(has_media=self.current.has_media)
         self.stale = CachedPrompts(has_media=self.stale.has_media)
         self.foreign = CachedPrompts()
         self._record_removal()
 
     def remove_media(self) -> None:
-        """Records that the engine has emptied the cache of its encoder."""
+        """Records that the engine has emptied its encoder cache."""
         self.current.has_media = False
         self.stale.has_media = False
         self._record_removal()

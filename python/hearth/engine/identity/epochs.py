@@ -1,4 +1,4 @@
-"""The purge epochs, by which an engine learns that the blocks of its model were revoked (INV-REVOKE)."""
+"""Purge epochs, from which an engine learns that its model's blocks were revoked (INV-REVOKE)."""
 
 import time
 import weakref
@@ -14,12 +14,12 @@ from ..reports.layouts import model_tag_of
 POLL_SECONDS = 0.5
 """Pause between two questions to the node. `hearth purge` takes longer, so a connected engine knows of it when it returns."""
 DEADLINE_MS = 2_000
-"""Deadline of one question, and therefore the longest time for which a silent node delays the start of an engine."""
+"""Deadline for one epoch query, and therefore the longest that an unresponsive node delays engine startup."""
 
 
 @dataclass(frozen=True)
 class Epochs:
-    """The epochs of all weights in a namespace. Each one but the first is the time of its purge, in seconds since 1970."""
+    """The purge epochs for all weights in a namespace. Each epoch except the first is its purge time, in Unix seconds."""
 
     cluster_formed_at_ms: int
     latest: int
@@ -33,17 +33,17 @@ class Epochs:
         return self.spared.get(model_tag_of(layout_model), self.latest)
 
     def purged_at(self, layout_model: str) -> float:
-        """Returns the `time.monotonic()` of the last purge of such layouts, rounded up by at most a second."""
+        """Returns the `time.monotonic()` at which layouts with this model were last purged, rounded up by at most a second."""
         return self.of(layout_model) - self.clock_offset_seconds
 
 
 class EpochWatcher:
-    """Asks for new epochs from a thread of its own, until its client is closed or it is no longer referenced."""
+    """Polls for new epochs on a dedicated thread, until its client is closed or the watcher is no longer referenced."""
 
     def __init__(self, client: AdapterClient) -> None:
-        """Waits until the first question is answered or has failed, so that an engine usually shares from its first request."""
+        """Waits until the first query has succeeded or failed, so that an engine usually shares from its first request."""
         self.current: Epochs | None = None
-        """`None` until a node has answered. Each purge replaces the object."""
+        """`None` until a node has responded. Each purge replaces the object."""
         self.first_answer: Future[None] = Future()
         self._client = client
         self._has_asked = Event()

@@ -1,7 +1,7 @@
-"""The identity of a running engine: its weights and its purge epoch, and what follows when they change (INV-SAME, INV-REVOKE).
+"""A running engine's identity: its weights and its purge epoch, and what follows when they change (INV-SAME, INV-REVOKE).
 
-An adapter observes its engine, and records changes in `weights` and prompts in `cache`. It also knows the format of its blocks.
-This module decides when the adapter needs new layouts, registers them, and demotes the blocks of the former ones.
+An adapter observes its engine, and records changes in `weights` and prompts in `cache`. It also knows its block format. This
+module decides when the adapter needs new layouts, registers them, and demotes blocks stored under the old layouts.
 """
 
 import logging
@@ -32,17 +32,17 @@ FOREIGN_BLOCKS = EngineProblem(
 )
 
 UseOrigin = Callable[[BlockOrigin], list[AdapterClient]]
-"""Makes an adapter transfer the blocks of an origin from now on. Returns a client for each kind of these blocks."""
+"""Switches an adapter to an origin's blocks. Returns one client per block kind."""
 LayoutDescription = tuple[EngineLayout, Mapping[str, str]]
-"""The keys of an adapter for the router, and the traits of its blocks apart from their origin."""
+"""An adapter's key description for the router, and its block traits apart from the origin."""
 DescribeLayout = Callable[[], LayoutDescription | None]
-"""Describes the current layout of an adapter. Returns `None` until the adapter knows the format of its blocks."""
+"""Describes an adapter's current layout. Returns `None` until the adapter knows its block format."""
 
 
 class EngineIdentity:
     """The origin of the blocks that an engine loads and saves.
 
-    The origin changes only within `refresh`, so an adapter chooses the moments and the threads at which it is called back.
+    The origin changes only within `refresh`, so an adapter chooses when and on which thread it is called back.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class EngineIdentity:
         self._inputs: object = None
 
     def attach(self, watcher: EpochWatcher, use_origin: UseOrigin) -> None:
-        """Begins to serve an adapter, in place of any earlier one and its reporters."""
+        """Attaches an adapter, replacing any earlier adapter and its reporters."""
         with self.lock:
             self._watcher = watcher
             self._use_origin = use_origin
@@ -111,7 +111,7 @@ class EngineIdentity:
         self._report_foreign_blocks()
 
     def has_foreign_blocks(self, first_blocks: Collection[bytes]) -> bool:
-        """Returns whether a prompt begins like one of `record_foreign_blocks`, so that it must not be saved."""
+        """Returns whether a prompt starts like one passed to `record_foreign_blocks`, so that it must not be saved."""
         return self.cache.foreign.may_supply(first_blocks, is_cached=True, has_media=False)
 
     def traits(self) -> dict[str, str]:
@@ -124,8 +124,8 @@ class EngineIdentity:
     def refresh(self) -> BlockOrigin | None:
         """Applies what has become known since the last call, and returns the origin. Never waits.
 
-        The engine must neither load nor save while the result is `None`, which it is until its first weights are identified
-        and a node has answered. A late call is harmless, because nodes refuse the keys of earlier epochs.
+        The engine must neither load nor save while the result is `None`, which is the case until its first weights are
+        identified and a node has responded. A late call is harmless, because nodes refuse the keys from earlier epochs.
         """
         with self.lock:
             for weights in self._all_weights:
@@ -145,7 +145,9 @@ class EngineIdentity:
 
     @contextmanager
     def changing(self) -> Iterator[None]:
-        """A context in which an adapter updates `weights` or `changed_settings`. If they differ then, the cache is stale."""
+        """A context in which an adapter updates `weights` or `changed_settings`. If they have changed on exit, the cache
+        becomes stale.
+        """
         # A late digest of the first checkpoint would otherwise count as a change.
         self.refresh()
         former_traits = self.traits()
@@ -156,7 +158,7 @@ class EngineIdentity:
             self.refresh()
 
     def record_checksums(self, current: Checksums | None, loaded: Checksums | None) -> None:
-        """Applies the checksums of the parameters; see `WeightVersions.record_checksums`. `current` is `None` after a failure."""
+        """Applies the parameter checksums; see `WeightVersions.record_checksums`. `current` is `None` after a failure."""
         with self.lock:
             if current is None:
                 with self.changing():
@@ -172,7 +174,7 @@ class EngineIdentity:
             self.refresh()
 
     def make_cache_stale(self) -> None:
-        """Makes everything stale that the engine has computed so far."""
+        """Marks everything that the engine has computed so far as stale."""
         self.cache.make_stale()
         self._on_stale()
 
@@ -185,7 +187,7 @@ class EngineIdentity:
             self._report_foreign_blocks()
 
     def rebuild(self) -> None:
-        """Builds and registers the layouts of the current origin. An adapter calls this when it has learnt more of its format."""
+        """Builds and registers the current origin's layouts. An adapter calls this when it has learnt more about its format."""
         with self.lock:
             if self.origin:
                 self._clients = self._use_origin(self.origin)

@@ -6,12 +6,12 @@ from functools import lru_cache
 from ...layout import Layout
 
 LAYOUTS_MAX = 256
-"""Limit of the cached layouts. Each transfer needs the id of its layout, which is a digest of a long text."""
+"""Maximum cached layouts. Each transfer needs its layout id, which is a digest of a long string."""
 
 
 @dataclass(frozen=True)
 class BlockOrigin:
-    """What has computed a block. Engines with equal layouts share blocks only if their origins are equal too."""
+    """What computed a block. Engines with equal layouts share blocks only if their origins are equal too."""
 
     model: str = ""
     """What a purge revokes as a whole. It changes seldom, because the cluster records each value until its purge."""

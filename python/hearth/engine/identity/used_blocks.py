@@ -1,4 +1,4 @@
-"""The early eviction of the blocks of an engine's former weights."""
+"""Early eviction of blocks computed with an engine's previous weights."""
 
 from contextlib import suppress
 from threading import Lock, Thread
@@ -7,15 +7,15 @@ from ...client import AdapterClient, key_batches
 from ...errors import Error
 
 USED_KEYS_MAX = 1 << 19
-"""Limit of the remembered keys of a version, which take about 60 MB. Older blocks are evicted early anyway."""
+"""Maximum remembered keys per weight version, which take about 60 MB. Older blocks are evicted early anyway."""
 DEMOTE_TIMEOUT_MS = 10_000
-"""Deadline of each call that demotes blocks of former weights. It can be long, because no request waits for these calls."""
+"""Deadline for each call that demotes blocks from previous weights. It can be long, because no request waits for these calls."""
 
 
 class UsedBlocks:
-    """The keys of the blocks that an engine has recently stored or loaded with its current weights. Thread-safe.
+    """The block keys that an engine has recently stored or loaded with its current weights. Thread-safe.
 
-    Nodes know only the digests of keys, so the engine has to name the blocks that are evicted first after a change.
+    Nodes know only key digests, so the engine has to name the blocks that are evicted first after a change.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class UsedBlocks:
         self._older: dict[bytes, None] = {}
 
     def add(self, keys: list[bytes]) -> None:
-        """Remembers the keys of blocks. At `USED_KEYS_MAX`, the older half of all keys is forgotten."""
+        """Remembers block keys. At `USED_KEYS_MAX`, the older half is forgotten."""
         with self._lock:
             # `_newer` and `_older` each have half of the limit, so that old keys are dropped without a search.
             if 2 * len(self._newer) >= USED_KEYS_MAX:
@@ -36,8 +36,8 @@ class UsedBlocks:
     def demote(self, clients: list[AdapterClient]) -> Thread:
         """Forgets all keys, and starts a thread that marks their blocks for early eviction. Returns that thread.
 
-        This follows a change of the weights. `clients` has a client for each layout of the former weights. A later use by an
-        engine that still has the former weights cancels the demotion of a block.
+        Call this after the weights change. `clients` holds one client per layout used with the previous weights. A later use
+        by an engine that still has the previous weights cancels a block's demotion.
         """
         with self._lock:
             keys = list(self._older | self._newer)

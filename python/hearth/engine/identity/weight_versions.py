@@ -1,9 +1,9 @@
-"""The id of the weights of a running engine, which changes when they are replaced (INV-SAME).
+"""A running engine's weights id, which changes when the weights are replaced (INV-SAME).
 
-The adapter of each engine detects the changes and reports them here. Weights have one of three kinds of id: the digest of
-their checkpoint, a name from the operator (a revision, or a version within a run), or a random id that no other engine has.
-A name may be used twice, so its id includes the checksum of the parameters. The id of a checkpoint does not, so that engines with
-other shards or kernels can share it; it is valid while the parameters have the checksums with which they were loaded.
+Each engine's adapter detects the changes and reports them here. Weights have one of three kinds of id: their checkpoint
+digest, a name from the operator (a revision, or a version within a run), or a random id that no other engine has. A name may
+be used twice, so its id includes the parameter checksum. A checkpoint id does not, so that engines with other shards or
+kernels can share it; it is valid while the parameters have the checksums with which they were loaded.
 """
 
 import logging
@@ -20,8 +20,9 @@ from .checksums import Checksums, are_unchanged
 log = logging.getLogger("hearth")
 
 START_WAIT_SECONDS = 5
-"""Longest time for which the start of an engine waits for the digests of a checkpoint. Large models take many minutes on a new
-host, which would exceed the timeouts of engines and of their probes."""
+"""Maximum time that engine startup waits for checkpoint digests. Large models take many minutes on a new host, which would
+exceed engine and probe timeouts.
+"""
 STILL_READING = EngineProblem(
     "off", "Hearth is still reading the model's files to identify its weights", "wait; the engine's log shows the progress"
 )
@@ -35,8 +36,9 @@ class WeightVersions:
     def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint], path: str = "") -> None:
         """Determines the id of the weights with which the engine has started.
 
-        `identify` returns the identity of the files at `path`, or raises `UnknownWeightsError`. The setting `revision` then names
-        the weights. Without that setting, or if the files have changed while the engine read them, the id is random.
+        `identify` returns the identity of the files at `path`, or raises `UnknownWeightsError`. In that case, the `revision`
+        setting names the weights. Without that setting, or if the files have changed while the engine read them, the id is
+        random.
 
         After `START_WAIT_SECONDS`, `identify` continues in the background. The engine must neither load nor save until
         `poll_identity` has returned true.
@@ -50,7 +52,7 @@ class WeightVersions:
         # Without readable files, the path separates models with the same `revision`. Only its digest is used, because the path
         # may contain a secret.
         self.other_files = digest_of(path)
-        """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
+        """Digest of the first checkpoint's other files. They stay in effect when the weights are replaced."""
         # Number of changes so far.
         self._changes = 0
         self._run = settings.run
@@ -67,7 +69,7 @@ class WeightVersions:
         # Whether all tensors were last loaded from `_files`, and whether they still have the values of the last load.
         self._has_complete_files = False
         self._equals_loaded = True
-        # The checksums of the parameters since the last change, and a digest of the first of them.
+        # The parameter checksums since the last change, and a digest of the first ones.
         self._checksums: Checksums | None = None
         self._checksum_digest = UNREAD
         self._revision = settings.revision
@@ -80,7 +82,7 @@ class WeightVersions:
             log.warning("%s; this engine serves without the store until then", STILL_READING.cause)
 
     def poll_identity(self) -> bool:
-        """Applies the identity of the first checkpoint once it is known. Returns whether `id` and `other_files` are valid."""
+        """Applies the first checkpoint's identity once it is known. Returns whether `id` and `other_files` are valid."""
         if self._identification and self._identification.done():
             self._finish_identification()
         return self._identification is None
@@ -89,7 +91,7 @@ class WeightVersions:
         """Reports the engine as off for as long as the first checkpoint is being read (INV-VISIBLE)."""
         if self._identification is None:
             return
-        # An engine may have several checkpoints, such as that of a draft model.
+        # An engine may have several checkpoints, such as a draft model's.
         topic = f"identification {id(self)}"
         reporter.set_problem(topic, STILL_READING)
         # An idle engine does not call `poll_identity`.
@@ -104,14 +106,14 @@ class WeightVersions:
 
     @property
     def family(self) -> str:
-        """An id that stays the same over the versions of a run and over unknown changes, but differs for unrelated models."""
+        """An id that is stable across a run's versions and across unknown changes, but differs for unrelated models."""
         return digest_of([self.other_files, self._files, self._run if self._has_versions else ""])
 
     def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
         """Updates `id` after the running engine has successfully loaded weights from files.
 
-        `identify` returns the identity of these files. If they lack some of the model's tensors, the new id also depends on the
-        former one. If they cannot be identified, the id becomes random.
+        `identify` returns the identity of these files. If some model tensors are missing from them, the new id also depends
+        on the previous one. If they cannot be identified, the id becomes random.
         """
         # The new id may depend on the first checkpoint.
         self._finish_identification()
@@ -135,7 +137,7 @@ class WeightVersions:
         self._has_versions = False
         self._has_complete_files = replaces_all_tensors
         self._equals_loaded = True
-        # The set stays empty if the tensors of the first checkpoint are unknown, because no later checkpoint is then known to
+        # The set stays empty if the first checkpoint's tensors are unknown, because no later checkpoint is then known to
         # replace them all.
         if self._tensors:
             self._tensors |= checkpoint.tensors
@@ -148,7 +150,7 @@ class WeightVersions:
     def record_version(self, version: str, *, has_new_tensors: bool = False) -> None:
         """Records the weight version, a name that a trainer gives to the weights after it has loaded them into the engine.
 
-        With the setting `run`, a new version and the files last loaded determine `id`, so that the engines of that run share
+        With the `run` setting, a new version and the files last loaded determine `id`, so that the engines in that run share
         blocks again. Without it, a new version matters only if no change was recorded since the last version. Hearth has then
         missed an update, and the id becomes random.
 
@@ -165,9 +167,9 @@ class WeightVersions:
         self._changes_at_version = self._changes
 
     def record_checksums(self, current: Checksums, loaded: Checksums | None) -> bool:
-        """Records the checksums of the parameters, before the first step after the start, a version, a change or a reset.
+        """Records the parameter checksums, before the first step after startup, a version, a change or a reset.
 
-        `loaded` are their checksums directly after the start or the last checkpoint, if they were computed then.
+        `loaded` are their checksums directly after startup or the last checkpoint, if they were computed then.
 
         Returns whether the parameters have changed although no change was recorded. The id is then random.
         """
@@ -211,7 +213,7 @@ class WeightVersions:
             self.record_change("the run has repeated an earlier weight version")
 
     def _finish_identification(self) -> None:
-        """Waits for the identity of the first checkpoint, and applies it. Weights that were replaced meanwhile keep their id."""
+        """Waits for the first checkpoint's identity, and applies it. Weights that were replaced meanwhile keep their id."""
         identification = self._identification
         if identification is None:
             return

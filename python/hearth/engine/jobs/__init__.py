@@ -1,1 +1,1 @@
-"""What adapters share about the jobs of a client: repeated lookups, the tiers in their results, and their early end."""
+"""Job utilities shared by the adapters: lookup retries, tier ordering, and early cancellation."""

@@ -1,8 +1,8 @@
-"""The early end of transfers during a control call of the engine, such as a pause or a flush (INV-HARMLESS).
+"""Transfer cancellation during an engine control call, such as a pause or a flush (INV-HARMLESS).
 
-Such a call fails or waits while a transfer uses the engine's memory. Lookups and loads therefore end at once, and saves after a
-short time. The engine may reuse the memory of a cancelled job: a get writes nothing more, and a node rejects a block that has
-changed since its put computed the checksum (INV-FENCE).
+Such a call fails or waits while a transfer uses the engine's memory. Lookups and loads are therefore cancelled immediately,
+and saves after a short time. The engine may reuse a cancelled job's memory: a get writes nothing more, and a node rejects a
+block that has changed since its put computed the checksum (INV-FENCE).
 """
 
 import time
@@ -16,13 +16,13 @@ POLL_SECONDS = 0.02
 
 
 class TransferCutoff:
-    """Whether a control call is ending the transfers. One thread begins and ends the cutoff, and any thread may read it."""
+    """Whether a control call is cancelling transfers. One thread starts and ends the cutoff, and any thread may read it."""
 
     def __init__(self) -> None:
         self._began: float | None = None
 
     def begin(self) -> None:
-        """Starts to end transfers. A repeated call gives the saves no further time."""
+        """Starts the cutoff. Calling it again does not give saves more time."""
         if self._began is None:
             self._began = time.monotonic()
 
@@ -31,14 +31,14 @@ class TransferCutoff:
         self._began = None
 
     def has_passed(self, *, is_save: bool) -> bool:
-        """Returns whether a transfer of this kind has to end now, and no further one may start."""
+        """Returns whether transfers of this kind must stop now, and no new one may start."""
         began = self._began
         if began is None:
             return False
         return not is_save or time.monotonic() >= began + SAVE_GRACE_SECONDS
 
     def wait_or_cancel(self, job: Job, *, is_save: bool) -> None:
-        """Waits until a job has ended, and cancels it when the cutoff has passed."""
+        """Waits for a job to finish, and cancels it once the cutoff has passed."""
         while not self.has_passed(is_save=is_save):
             if job.wait(POLL_SECONDS):
                 return

@@ -1,4 +1,4 @@
-"""Lookups of chains of any length, which are retried while the client is overloaded."""
+"""Lookups for chains of any length, retried while the client is overloaded."""
 
 import time
 from collections.abc import Sequence
@@ -9,14 +9,14 @@ from ... import BlockResults, Job
 from ...client import LOOKUP_KEYS_MAX, LookupChain, submit_lookups
 
 ATTEMPTS_MAX = 8
-"""Limit of attempts, spread over the timeout of the lookup."""
+"""Maximum attempts, spread over the lookup timeout."""
 
 
 class RetryingLookup:
-    """A lookup of as many blocks as fit into one call of the client.
+    """A lookup for as many blocks as fit into one client call.
 
-    During a burst of requests, the client rejects jobs above its limit. This does not mean that the blocks are missing,
-    so the lookup is retried until its timeout.
+    During a request burst, the client rejects jobs above its limit. This does not mean that the blocks are missing, so the
+    lookup is retried until its timeout.
     """
 
     def __init__(self, chains: Sequence[LookupChain], timeout_ms: int) -> None:
@@ -50,7 +50,7 @@ class RetryingLookup:
         return None
 
     def finished_results(self) -> BlockResults:
-        """Returns the results of a finished lookup. An earlier call of `results` must have returned them."""
+        """Returns a finished lookup's results. An earlier `results` call must have returned them."""
         assert self._results is not None, "the lookup is still running"
         return self._results
 
@@ -64,7 +64,7 @@ class RetryingLookup:
 
 
 class LookupRound:
-    """The lookups of several chains, which share as few calls as possible: one for up to a million tokens."""
+    """Lookups for several chains, batched into as few calls as possible: one call covers up to a million tokens."""
 
     def __init__(self, timeout_ms: int) -> None:
         self._timeout_ms = timeout_ms
@@ -96,7 +96,7 @@ class LookupRound:
 
     @cached_property
     def statuses(self) -> list[str]:
-        """A status for each key of all chains. All calls must have returned their results."""
+        """A status for each key in all chains. All calls must have returned their results."""
         statuses = []
         for call in self.start():
             statuses += call.finished_results().statuses
@@ -105,7 +105,7 @@ class LookupRound:
 
 @dataclass(frozen=True)
 class ChainLookup:
-    """The lookup of one chain within its round."""
+    """One chain's lookup within its round."""
 
     round: LookupRound
     positions: slice
@@ -113,7 +113,7 @@ class ChainLookup:
     def statuses(self) -> list[str]:
         """Returns a status for each key: the slowest tier that has one of its parts, or the reason why a part was not found.
 
-        All calls of the round must have returned their results.
+        All calls in the round must have returned their results.
         """
         return self.round.statuses[self.positions]
 

@@ -1,4 +1,4 @@
-"""The order of the tiers, which results name by strings."""
+"""The ordering of tiers, which results identify by name."""
 
 from collections.abc import Iterable
 

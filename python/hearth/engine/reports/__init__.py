@@ -1,1 +1,1 @@
-"""What an engine reports to the cluster: its layout, its problems, the sources of its prompt tokens, and its speed."""
+"""What an engine reports to the cluster: its layout, its problems, its prompt token sources, and its speed."""

@@ -1,4 +1,4 @@
-"""The log message that compares the capacity of the cluster with the prefix cache of an engine."""
+"""The log message that compares the cluster's capacity with an engine's prefix cache."""
 
 import logging
 import math
@@ -11,7 +11,7 @@ GIB = 1 << 30
 def log_capacity(model: str, capacity_bytes: int, token_bytes: int, cache_tokens: int) -> None:
     """Logs how many tokens of `model` fit into the cluster, and warns if the engine's prefix cache holds more.
 
-    Hearth then evicts a prompt before the engine does. `cache_tokens` is 0 if the size of the engine's cache is unknown.
+    Hearth then evicts a prompt before the engine does. `cache_tokens` is 0 if the prefix cache size is unknown.
     """
     tokens = capacity_bytes // token_bytes
     capacity = f"the cluster holds {tokens:,} tokens of {model} ({capacity_bytes / GIB:.1f} GiB, {token_bytes:,} bytes a token)"

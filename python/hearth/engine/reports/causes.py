@@ -1,6 +1,6 @@
 """Why an engine does not share blocks, and why it computes tokens (INV-VISIBLE). Pure.
 
-The names are those of `EngineProblem` and `PromptTokens` in `engines.proto`, which documents them.
+The names match `EngineProblem` and `PromptTokens` in `engines.proto`, which documents them.
 """
 
 from collections import Counter, deque
@@ -10,9 +10,9 @@ from typing import Literal
 
 ComputeCause = Literal["not_stored", "unusable", "cheaper_to_compute", "late_or_failed", "not_allowed"]
 CauseEnds = Sequence[tuple[ComputeCause, int]]
-"""Causes, each with the position of the token in a prompt before which it applies. Of several that apply, the first counts."""
+"""Causes, each with the prompt token position before which it applies. If several apply, the first one counts."""
 LOST_SAVES_MIN = 8
-"""Number of lost saves in a row that are a problem. A burst or the restart of a node loses a few."""
+"""Number of consecutive lost saves that counts as a problem. A burst or a node restart loses a few."""
 RECENT_SAVES = 64
 """Number of the last saves among which the skipped ones are counted."""
 SKIPPED_SAVES_MIN = 24
@@ -32,7 +32,7 @@ class EngineProblem:
 
 
 def problem_of_error(effect: str, error: BaseException) -> EngineProblem:
-    """Describes an exception on one of the adapter's threads, which continues. `effect` is a clause."""
+    """Describes an exception on an adapter thread that keeps running. `effect` is a clause."""
     return EngineProblem("sharing", f"{effect}: {type(error).__name__}: {error}", "see the stack trace in the engine's log")
 
 
@@ -69,12 +69,12 @@ class LostSaves:
         self._losses = 0
 
     def record_success(self) -> None:
-        """Records that blocks were stored, which ends the problem."""
+        """Records that blocks were stored, which clears the problem."""
         self._losses = 0
         self._set_problem("saves", None)
 
     def record_loss(self, problem: EngineProblem = SAVES_FAIL) -> None:
-        """Records a save that has stored nothing. Reports `problem` from `LOST_SAVES_MIN` losses in a row on."""
+        """Records a save that has stored nothing. Reports `problem` once there are `LOST_SAVES_MIN` consecutive losses."""
         self._losses += 1
         if self._losses >= LOST_SAVES_MIN:
             self._set_problem("saves", problem)
@@ -88,13 +88,13 @@ class LostSaves:
 
 
 class SkippedSaves:
-    """Detects a constant lack of staging memory. Some saves still succeed then, so `LostSaves` does not see it."""
+    """Detects a persistent staging memory shortage. Some saves still succeed then, so `LostSaves` does not see it."""
 
     def __init__(self) -> None:
         self.problem: EngineProblem | None = None
         self._recent: deque[bool] = deque(maxlen=RECENT_SAVES)
 
     def record_save(self, *, is_skipped: bool) -> None:
-        """Records whether a save was given up for lack of staging memory, and updates `problem`."""
+        """Records whether a save was skipped because staging memory was full, and updates `problem`."""
         self._recent.append(is_skipped)
         self.problem = SAVES_SKIPPED if sum(self._recent) >= SKIPPED_SAVES_MIN else None

@@ -1,7 +1,7 @@
-"""The command line of an engine, which has the names and the port that the engine does not pass to its plug-ins.
+"""An engine's command line, which holds the names and the port that the engine does not pass to its plug-ins.
 
 An adapter runs in a child process of the engine's frontend. `multiprocessing` gives such a process the frontend's `sys.argv`.
-An actor of Ray has another command line, and so has a program that embeds an engine.
+A Ray actor has a different command line, and so does an application that embeds an engine.
 """
 
 import os
@@ -13,16 +13,16 @@ from pathlib import Path
 from .names import ServingAddress
 
 ABBREVIATED_FLAGS = ("served-model-name", "port", "host", "config", "headless")
-"""The flags that are recognized in the abbreviated forms that `argparse` accepts. No other flag is a prefix of one of them."""
+"""The flags that are recognized in the abbreviated forms that `argparse` accepts. No other flag is a prefix of any of them."""
 SERVER_MODULES = ("api_server", "grpc_server", "launch_server")
 """The modules that start a server of vLLM or SGLang with `python -m`."""
 
 
 class CommandLine:
-    """The flags of a command, together with those in the YAML file of its `--config`."""
+    """A command's flags, together with those in its `--config` YAML file."""
 
     def __init__(self, words: Sequence[str] | None = None) -> None:
-        """`words` begin with the program, and are by default those of this process."""
+        """Parses `words`, which start with the command name and default to this process's command line."""
         program, *self.arguments = (sys.argv if words is None else words) or [""]
         self.is_dynamo = Path(program).parts[-3:] in (("dynamo", "vllm", "__main__.py"), ("dynamo", "sglang", "__main__.py"))
         self.is_server = self.arguments[:1] == ["serve"] or Path(program).stem in SERVER_MODULES
@@ -36,19 +36,19 @@ class CommandLine:
         return any(flag in self._flags for flag in flags)
 
     def value(self, *spellings: str) -> str:
-        """Returns the value of a flag; an empty string if it has none."""
+        """Returns a flag's value; an empty string if it has none."""
         for flag in spellings:
             if values := self._flags.get(flag):
                 return values[0]
         return ""
 
     def number(self, *spellings: str) -> int | None:
-        """Returns the value of a flag if it is a natural number."""
+        """Returns a flag's value if it is a natural number."""
         value = self.value(*spellings)
         return int(value) if value.isdecimal() else None
 
     def served_names(self, known_name: str) -> list[str]:
-        """Returns the values of `--served-model-name`; an empty list if they are not those of the engine with `known_name`."""
+        """Returns the `--served-model-name` values; an empty list if they do not belong to the engine with `known_name`."""
         values = self._flags.get("served-model-name", [])
         # Dynamo also accepts several names in one value.
         names = re.findall(r"[^\s,]+", " ".join(values)) if self.is_dynamo else values
@@ -56,7 +56,7 @@ class CommandLine:
 
 
 def dynamo_address() -> ServingAddress:
-    """Returns the address of the status server of a Dynamo worker, which is its only fixed port."""
+    """Returns a Dynamo worker's status server address, which is its only fixed port."""
     port = os.environ.get("DYN_SYSTEM_PORT", "")
     return ServingAddress(os.environ.get("DYN_SYSTEM_HOST", ""), int(port) if port.isdecimal() else 0)
 
@@ -76,7 +76,9 @@ def _parse_flags(arguments: Sequence[str]) -> dict[str, list[str]]:
 
 
 def _read_config(path: str) -> dict[str, list[str]]:
-    """Returns the flags in a YAML file; none if it is no such file, because another program may have its own `--config`."""
+    """Returns the flags in a YAML file. Returns none for any other file, because another application may have its own
+    `--config`.
+    """
     # Both engines depend on this package, but Hearth does not.
     import yaml
 

@@ -1,8 +1,7 @@
 """Detection of engines with the same model that cannot share blocks.
 
-Each engine registers its traits, the properties that determine the bytes of its blocks, and receives those of the other
-engines of its model. Without the resulting warning, engines with different traits would silently never find each other's
-blocks.
+Each engine registers its traits, the properties that determine its block bytes, and receives the traits of other engines that
+serve its model. Without the resulting warning, engines with different traits would silently never find each other's blocks.
 """
 
 import json
@@ -13,9 +12,10 @@ log = logging.getLogger("hearth")
 
 
 def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequence[str]) -> None:
-    """Warns if other engines of `model` have other traits than this engine, and therefore share no blocks with it.
+    """Warns if other engines that serve `model` have different traits from this engine, and therefore share no blocks with
+    it.
 
-    `other_traits` has a JSON object for each of them. Equal differences are logged once.
+    `other_traits` holds one JSON object per engine. Identical differences are logged once.
     """
     mismatches = []
     for text in other_traits:
@@ -34,12 +34,12 @@ def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequenc
 
 
 def format_traits(traits: Mapping[str, str]) -> str:
-    """Returns traits as text for a `Layout`, one on each line. A change of this format makes stored blocks unreachable."""
+    """Returns traits as text for a `Layout`, one per line. Changing this format makes stored blocks unreachable."""
     return "\n".join(f"{name}: {value}" for name, value in traits.items())
 
 
 def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
-    """Returns the differences between the traits of two engines."""
+    """Returns the differences between two engines' traits."""
     return [
         f"{name}: {own.get(name)!r} here, {other.get(name)!r} there"
         for name in sorted(own.keys() | other.keys())
@@ -48,7 +48,7 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
 
 
 def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
-    """Logs a warning if a release of an engine is not among the tested ones."""
+    """Logs a warning if an engine release is untested."""
     # A suffix such as `+cpu` names a build of the same release.
     release = version.partition("+")[0]
     if release not in tested:

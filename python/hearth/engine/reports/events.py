@@ -1,7 +1,7 @@
-"""The forwarding of an engine's KV events to the router, on the connection of its reports.
+"""KV event forwarding from an engine to the router, over the engine's reporting connection.
 
-The events contain the tokens of all prompts, and this connection is authenticated. The engine only appends to a bounded buffer,
-and never waits for the store (INV-HARMLESS).
+The events contain all prompt tokens, and this connection is authenticated. The engine only appends to a bounded buffer, and
+never waits for the store (INV-HARMLESS).
 """
 
 import time
@@ -17,7 +17,7 @@ BUFFER_BYTES_MAX = 16 << 20
 BATCH_OVERHEAD_BYTES = 128
 """The memory that a buffered batch takes besides its payload."""
 BATCH_BYTES_MAX = 7 << 20
-"""Limit of one batch, which must fit into a request of 8 MiB. A prompt of a million tokens takes about 6 MB."""
+"""Maximum batch size. A batch must fit into an 8 MiB request. A million-token prompt takes about 6 MB."""
 REQUEST_BYTES = 256 << 10
 """Size at which a request takes no further batch, so that the router responds quickly during a replay."""
 DEADLINE_MS = 2_000
@@ -25,9 +25,9 @@ DEADLINE_MS = 2_000
 
 
 class EventForwarder:
-    """Numbers the batches of one process, keeps the latest ones, and sends them from a thread of its own. Thread-safe.
+    """Numbers one process's batches, keeps the latest ones, and sends them from a dedicated thread. Thread-safe.
 
-    Each response of the router names the batch that it needs next. Nothing is sent before the first such response, so no prompt
+    Each router response names the batch that it needs next. Nothing is sent before the first such response, so no prompt
     leaves an engine that the router does not follow.
     """
 
@@ -61,13 +61,13 @@ class EventForwarder:
                 self._changed.notify()
 
     def continue_at(self, seq: int | None) -> None:
-        """Sets the number of the batch that the router needs next. `None` pauses the forwarding."""
+        """Sets the next batch number that the router needs. `None` pauses forwarding."""
         with self._changed:
             self._requested_seq = seq
             self._changed.notify()
 
     def close(self) -> None:
-        """Drops all batches, and ends the thread without waiting for it."""
+        """Drops all batches, and stops the thread without waiting for it."""
         with self._changed:
             self._is_closed = True
             self._batches.clear()
@@ -113,7 +113,9 @@ class EventForwarder:
 
 
 class ForwardingPublisher:
-    """An `EventPublisher` of vLLM or SGLang that passes each batch to `forward`, and otherwise acts as the engine's own."""
+    """A vLLM or SGLang `EventPublisher` that passes each batch to `forward`, and otherwise behaves like the engine's
+    publisher.
+    """
 
     def __init__(self, own_publisher: Any, forward: Callable[[Any], None]) -> None:
         self._own_publisher = own_publisher
@@ -133,10 +135,10 @@ def _size_of(payload: bytes) -> int:
 
 
 def without_host_tokens(batch: Any) -> Any:
-    """Returns a batch of KV events in which the blocks in host memory have only their hashes.
+    """Returns a KV event batch in which the blocks in host memory have only their hashes.
 
-    With `self_describing_kv_events`, vLLM reports their tokens without the salt and the images, so the router would take them for
-    the blocks of another prompt. It finds them by the hashes that the events of the GPU's cache have.
+    With `self_describing_kv_events`, vLLM reports their tokens without the salt and the images, so the router would mistake
+    them for another prompt's blocks. It finds them by the hashes in the GPU cache events.
     """
     # The engines depend on this package, but Hearth does not.
     from msgspec.structs import replace

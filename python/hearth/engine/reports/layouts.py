@@ -1,7 +1,7 @@
-"""The description of a layout with which the router computes the keys of a prompt from its tokens. Pure.
+"""The layout description that the router uses to compute a prompt's keys from its tokens. Pure.
 
-The fields are those of `EngineLayout` in `engines.proto`, which documents them. Bytes are in hexadecimal digits. A wrong
-description only misleads the router, because engines never use the keys that it computes.
+The fields match `EngineLayout` in `engines.proto`, which documents them. Bytes are hex-encoded. A wrong description only
+misleads the router, because engines never use the keys that it computes.
 """
 
 from dataclasses import dataclass, field
@@ -10,12 +10,12 @@ from typing import Literal
 from ...layout import Layout
 
 MODEL_TAG_BYTES = 4
-"""Length of the start that the ids of all layouts with the same `Layout.model` have in common."""
+"""Length of the id prefix shared by all layouts with the same `Layout.model`."""
 
 
 @dataclass(frozen=True)
 class PrefixHashing:
-    """How the engine hashes the tokens of a prompt."""
+    """How the engine hashes prompt tokens."""
 
     function: Literal["vllm_sha256_cbor", "sglang_sha256"]
     tokens: int
@@ -25,7 +25,7 @@ class PrefixHashing:
 
 @dataclass(frozen=True)
 class KeySeries:
-    """Keys at regular positions of a prompt."""
+    """Keys at regular positions in a prompt."""
 
     layout_id: str
     tokens: int
@@ -54,7 +54,7 @@ class EngineLayout:
 
 @dataclass(frozen=True)
 class EngineAdapter:
-    """A LoRA adapter of a vLLM engine."""
+    """A LoRA adapter in a vLLM engine."""
 
     name: str
     path: str
@@ -62,5 +62,5 @@ class EngineAdapter:
 
 
 def model_tag_of(layout_model: str) -> bytes:
-    """Returns the start of the ids of all layouts with this `Layout.model`."""
+    """Returns the id prefix shared by all layouts with this `Layout.model`."""
     return Layout(layout_model).id[:MODEL_TAG_BYTES]

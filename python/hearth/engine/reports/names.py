@@ -1,4 +1,4 @@
-"""The served names and the address under which an engine reports. They are no part of the keys of its blocks."""
+"""The served names and the address under which an engine reports. They do not affect its block keys."""
 
 import os
 import re
@@ -16,7 +16,7 @@ PORT_MAX = 65_535
 
 @dataclass(frozen=True)
 class ServingAddress:
-    """Where an engine accepts requests. The router names an engine without the setting `instance` after it."""
+    """Where an engine accepts requests. Without the `instance` setting, the router names the engine after this address."""
 
     host: str = ""
     """The host on which it listens; empty for all addresses."""
@@ -24,14 +24,14 @@ class ServingAddress:
     """0 if the port is unknown."""
 
     def report_fields(self) -> dict[str, str | int]:
-        """Returns the fields of a report. An invalid address is unknown, because a node would refuse the whole report."""
+        """Returns the report fields. An invalid address is reported as unknown, because a node would refuse the whole report."""
         if not 0 < self.port <= PORT_MAX or not _fits(self.host):
             return {}
         return {"serving_host": self.host, "serving_port": self.port}
 
 
 def other_spellings(name: str) -> list[str]:
-    """Returns the name of a directory with a trailing slash if it has none, and otherwise without it."""
+    """Returns a directory name's other spelling: with a trailing slash if it has none, and otherwise without it."""
     if "/" not in name or not os.path.isdir(name):
         return []
     return [name.rstrip("/") if name.endswith("/") else f"{name}/"]
@@ -50,7 +50,7 @@ def reportable_names(model: str, aliases: Iterable[str]) -> tuple[list[str], Eng
 
 
 def without_secrets(model: str) -> str:
-    """Returns a served name without the password and the query of a URL. The default name is the model's address."""
+    """Returns a served name without a URL's password and query. The default name is the model's address."""
     if "://" not in model:
         return model
     without_password = re.sub("://[^/]*@", "://", model)

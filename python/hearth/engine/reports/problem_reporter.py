@@ -1,4 +1,4 @@
-"""The reports of a process that has only problems to report: a worker, or an adapter that has turned itself off."""
+"""Reporting for a process that has only problems to report: a worker, or an adapter that has disabled itself."""
 
 import logging
 from collections.abc import Callable
@@ -25,7 +25,7 @@ class EngineNames:
 
 
 class ProblemReporter:
-    """Reports problems through a client of its own, until it is closed or no longer referenced.
+    """Reports problems through a dedicated client, until it is closed or no longer referenced.
 
     It connects only at the first problem, so healthy workers send no reports. No method raises an error (INV-HARMLESS).
     """
@@ -38,7 +38,7 @@ class ProblemReporter:
         self._reporter: EngineReporter | None = None
 
     def set_problem(self, topic: str, problem: EngineProblem | None) -> None:
-        """Replaces the reported problem with this `topic`. `None` ends it."""
+        """Replaces the reported problem with this `topic`. `None` clears it."""
         if problem and self._may_start:
             self._may_start = False
             try:

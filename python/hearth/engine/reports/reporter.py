@@ -1,4 +1,4 @@
-"""The periodic report of an engine to its node. The engine never waits for it (INV-HARMLESS)."""
+"""An engine's periodic report to its node. The engine never waits for it (INV-HARMLESS)."""
 
 import json
 import logging
@@ -27,15 +27,15 @@ from .state import EngineUtilization
 log = logging.getLogger("hearth")
 
 RETRY_SECONDS = 1
-"""Pause after a report without an answer. Otherwise the answer states the interval."""
+"""Delay after a report that got no response. Otherwise the response sets the interval."""
 SETTLE_SECONDS = 0.05
 """Pause before the report of a new layout, because an engine may complete its layout in several steps."""
 DEADLINE_MS = 5_000
-"""Deadline of one report. Before the node answers, it commits a new layout and waits for the router."""
+"""Deadline for one report. Before the node responds, it commits a new layout and waits for the router."""
 CAPACITY_DEADLINE_MS = 1_000
 """Longest wait for the capacity of the cluster. The wait delays the next report."""
 CLOSE_SECONDS = 1
-"""Longest wait for the last report. It is shorter than `DEADLINE_MS`, so that a slow store delays the engine's end little."""
+"""Maximum wait for the last report. It is shorter than `DEADLINE_MS`, so that a slow store barely delays engine shutdown."""
 PREFILLS_MAX = 32
 """Limit of the measured steps in one report. Earlier ones are dropped."""
 LAYOUTS_MAX = 64
@@ -43,11 +43,11 @@ LAYOUTS_MAX = 64
 TRAITS_BYTES_MAX = 64 << 10
 """An engine with longer traits is not compared with others."""
 PROBLEM_TEXT_CHARS_MAX = 300
-"""Limit of a reported cause and of a fix, so that both fit into a finding. The engine's log has the whole text."""
+"""Maximum length of a reported cause or fix, so that both fit into a finding. The engine's log has the full text."""
 
 
 class EngineReporter:
-    """Reports one engine from a thread of its own, until it is closed or no longer referenced. Thread-safe."""
+    """Sends one engine's reports from a dedicated thread, until it is closed or no longer referenced. Thread-safe."""
 
     def __init__(
         self,
@@ -64,20 +64,20 @@ class EngineReporter:
         has_only_problems: bool = False,
         ignores_priority: bool = False,
     ) -> None:
-        """Starts the reports of an engine that serves `model`.
+        """Starts reporting for an engine that serves `model`.
 
         Args:
-            client: Any client of the engine.
+            client: Any of the engine's clients.
             model: The first served name, under which its tokens are counted.
-            list_aliases: Returns its further served names. It is called on the reporting thread, and in `set_layout`.
+            list_aliases: Returns its additional served names. It is called on the reporting thread, and in `set_layout`.
             address: Where it accepts requests.
             engine_id: The id that the engine shows on its HTTP port, by which a gateway recognizes it.
-            instance: The name of the engine in placements, if its settings have one.
+            instance: The engine's name in placements, if its settings have one.
             dp_rank: Its data-parallel rank.
             list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
-            read_load: Returns its load, or `None` if that is unknown now. It is called on the reporting thread.
-            has_only_problems: Whether this is the reporter of a `ProblemReporter`.
-            ignores_priority: Whether it serves requests in the order of their arrival, whatever their priority.
+            read_load: Returns its utilization, or `None` if that is unknown now. It is called on the reporting thread.
+            has_only_problems: Whether this reporter belongs to a `ProblemReporter`.
+            ignores_priority: Whether it serves requests in arrival order, whatever their priority.
         """
         self.read_cache_epoch: Callable[[], int] = lambda: 0
         """Returns the field `cache_epoch` of a report. It is called on the reporting thread."""
@@ -118,10 +118,10 @@ class EngineReporter:
         self._thread.start()
 
     def set_layout(self, layout: EngineLayout, traits: Mapping[str, str]) -> None:
-        """Makes the reporting thread register the layout that the engine uses from now on. Returns at once.
+        """Makes the reporting thread register the layout that the engine uses from now on. Returns immediately.
 
-        `traits` are the properties that determine the bytes of the engine's blocks. Those of the first layout are compared with
-        the traits of other engines, and differences are logged.
+        `traits` are the properties that determine the bytes of the engine's blocks. The first layout's traits are compared
+        with other engines' traits, and differences are logged.
         """
         aliases = self._list_aliases()
         with self._lock:
@@ -140,9 +140,9 @@ class EngineReporter:
         self._wake.set()
 
     def offer_events(self, read_block_tokens: Callable[[], int]) -> EventForwarder:
-        """Offers the engine's KV events to the router, and returns their forwarder, which ends with this reporter.
+        """Offers the engine's KV events to the router, and returns their forwarder, which stops with this reporter.
 
-        `read_block_tokens` returns the tokens in a block of the events, or 0 until the engine knows them. It is called on the
+        `read_block_tokens` returns the token count per event block, or 0 until the engine knows it. It is called on the
         reporting thread.
         """
         self._forwarder = EventForwarder(self._client, str(self._names["process"]))
@@ -151,7 +151,7 @@ class EngineReporter:
         return self._forwarder
 
     def set_problem(self, topic: str, problem: EngineProblem | None) -> None:
-        """Replaces the reported problem with this `topic`, such as "weights". `None` ends it. The caller logs the problem."""
+        """Replaces the reported problem with this `topic`, such as "weights". `None` clears it. The caller logs the problem."""
         with self._lock:
             if problem:
                 self._problems[topic] = problem
@@ -159,7 +159,7 @@ class EngineReporter:
                 self._problems.pop(topic, None)
 
     def count_prompt(self, *, engine: int, hearth: int, computed: int, causes: CauseEnds = ()) -> None:
-        """Counts the tokens of one prompt: those from the engine's own cache, those from Hearth, and the rest.
+        """Counts one prompt's tokens: those from the engine's prefix cache, those from Hearth, and the rest.
 
         The computed tokens are the last ones. Those to which none of `causes` applies count as not stored.
         """
@@ -169,7 +169,7 @@ class EngineReporter:
             self._tokens.update(split_by_cause(reused, reused + computed, causes))
 
     def count_saved(self, seconds: float) -> None:
-        """Adds to the reported time that Hearth has saved. `seconds` is the estimated time to compute the tokens of a load."""
+        """Adds to the reported time that Hearth has saved. `seconds` is the estimated time to compute the loaded tokens."""
         with self._lock:
             self._saved_seconds += seconds
 
@@ -187,9 +187,11 @@ class EngineReporter:
         self._thread.join(CLOSE_SECONDS)
 
     def _send(self) -> float | None:
-        """Sends one report and waits for the answer. Returns the seconds until the next report; `None` if the thread is to end.
+        """Sends one report and waits for the response. Returns the seconds until the next report; `None` if the thread must
+        stop.
 
-        A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows at once.
+        A report has one layout. If several wait for their registration, the oldest is sent, and the next report follows
+        immediately.
         """
         state = self._read_state()
         aliases = self._list_aliases()
@@ -225,13 +227,13 @@ class EngineReporter:
         if self._forwarder:
             self._forwarder.continue_at(next_event_seq)
         if traits is not None:
-            # The traits are sent and compared only until the first answer.
+            # The traits are sent and compared only until the first response.
             self._traits = None
             log_differences(self._model, traits, other_traits)
         if layout is not None and layout.token_bytes > 0 and not self._has_logged_capacity and not self._is_stopping:
             self._log_capacity(layout.token_bytes)
         with self._lock:
-            # The next layout is reported at once. `set_layout` may have dropped the reported one meanwhile.
+            # The next layout is reported immediately. `set_layout` may have dropped the reported one meanwhile.
             if len(self._layouts) > 1 and self._layouts[0] is layout:
                 self._layouts.popleft()
                 return 0
@@ -261,7 +263,7 @@ class EngineReporter:
         return state
 
     def _take_report(self, models: list[str], layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
-        """Returns the fields of a `ReportEngineRequest`, and empties the list of measured steps. The caller holds the lock."""
+        """Returns the `ReportEngineRequest` fields, and clears the measured steps. The caller holds the lock."""
         prefills = list(self._prefills)
         self._prefills.clear()
         return {
@@ -287,7 +289,7 @@ class EngineReporter:
 
 
 def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
-    """Sends the reports of a reporter until it is closed or no longer referenced. This is the reporting thread.
+    """Sends a reporter's reports until it is closed or no longer referenced. This is the reporting thread.
 
     `wake` ends the pause between two reports early, for a new layout or for the last report.
     """
@@ -308,6 +310,6 @@ def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
 
 
 def _reportable(text: str) -> str:
-    """Returns a text as one short line of valid Unicode without the secrets of URLs. It may quote any error of the engine."""
+    """Returns text as one short, valid Unicode line with URL secrets removed. The text may quote any engine error."""
     line = " ".join(without_secrets(word) for word in text.split())
     return line[:PROBLEM_TEXT_CHARS_MAX].encode(errors="replace").decode()

@@ -1,6 +1,6 @@
-"""The load of an engine, which each report repeats. Pure.
+"""An engine's utilization, which every report includes. Pure.
 
-The fields are those of `WorkerLoad` in the router's protocol, which documents them.
+The fields match `WorkerLoad` in the router's protocol, which documents them.
 """
 
 from dataclasses import dataclass

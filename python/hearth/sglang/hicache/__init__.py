@@ -1,1 +1,1 @@
-"""The storage backend `HearthHiCache`, which moves pages between SGLang's cache in host memory and Hearth."""
+"""The `HearthHiCache` storage backend, which moves pages between SGLang's host cache and Hearth."""

@@ -1,4 +1,4 @@
-"""Mapping of pages in SGLang's host memory to blocks of Hearth, without a copy."""
+"""Zero-copy mapping from pages in SGLang's host memory to Hearth blocks."""
 
 import ctypes
 import re
@@ -23,10 +23,10 @@ PAGE_HASH = re.compile("[0-9a-f]{64}")
 
 
 class PagePool:
-    """Maps the pages of one of SGLang's pools in host memory to blocks of Hearth, and has the clients that store them.
+    """Maps the pages in one SGLang host pool to Hearth blocks, and holds the clients that store them.
 
-    A *pool* has one kind of cached data, such as keys and values, sliding windows, or states. A page is stored as a segment,
-    whose parts are its blocks on all ranks with distinct data. Nodes therefore evict these blocks together.
+    A *pool* holds one kind of cached data, such as keys and values, sliding windows, or states. A page is stored as a
+    segment, whose parts are its blocks on all ranks with distinct data. Nodes therefore evict these blocks together.
     """
 
     def __init__(
@@ -40,11 +40,11 @@ class PagePool:
         """Creates the mapping for a pool.
 
         Args:
-            client: The client with the layout of the pages.
+            client: The client with the page layout.
             host_pool: The pool.
-            part_bytes: The sizes of the parts of each page, or of each group of heads in a page.
-            shard: The place of this rank among those with distinct pages.
-            head_groups: The groups of heads of this rank, counted over all ranks, if each is stored apart.
+            part_bytes: The part sizes for each page, or for each head group in a page.
+            shard: This rank's position among those with distinct pages.
+            head_groups: This rank's head groups, numbered across all ranks, if each is stored separately.
 
         Raises:
             UnsupportedError: A page is too large.
@@ -71,9 +71,9 @@ class PagePool:
         """The client for each block of a page."""
 
     def memory(self, host_indices: torch.Tensor) -> list[Any]:
-        """Returns one buffer for each block of some pages, page by page. The buffers are SGLang's own memory, and not copies.
+        """Returns one buffer per block in the given pages, page by page. The buffers are SGLang's own memory, and not copies.
 
-        `host_indices` are the positions of the pages' tokens in the pool.
+        `host_indices` are the pages' token positions in the pool.
         """
         # Some pools only number the pages, and have no memory of their own.
         if not self.blocks:
@@ -81,7 +81,7 @@ class PagePool:
         # References to the pool's tensors keep the memory allocated while a job uses it, even if SGLang destroys the
         # pool.
         owner = vars(self._host_pool).copy()
-        # Each group of heads is stored apart, so SGLang must divide the pieces of a page by these groups.
+        # Each head group is stored separately, so SGLang must split a page's pieces by head group.
         if self._head_group_count > 1:
             addresses, sizes = self._host_pool.get_split_heads_page_buffer_meta(host_indices, self._head_group_count)
         else:
@@ -101,10 +101,8 @@ class PagePool:
 
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
-    """Returns the sizes of the contiguous pieces of a page in a pool, such as K and V; empty if the pool has no memory of its
-    own.
-    """
-    # SGLang names a page by the positions of its tokens, and returns the addresses and the sizes of its pieces.
+    """Returns the sizes of a page's contiguous pieces in a pool, such as K and V; empty if the pool owns no memory."""
+    # SGLang identifies a page by its token positions, and returns its pieces' addresses and sizes.
     first_page = torch.arange(page_positions(host_pool))
     meta = host_pool.get_page_buffer_meta(first_page)
     if not meta:
@@ -115,7 +113,7 @@ def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
 
 @contextmanager
 def without_layout_lease(host_pools: Iterable[HostKVCache]) -> Iterator[None]:
-    """Lets SGLang move the pages of its pools within the context. Their positions stay valid, but their buffers do not.
+    """Lets SGLang move its pools' pages within the context. Their positions stay valid, but their buffers do not.
 
     This is for the backup thread. With `--enable-unified-memory` it holds a lease during a save, for which the scheduler waits
     before it compacts the pools (INV-HARMLESS).
@@ -131,14 +129,14 @@ def without_layout_lease(host_pools: Iterable[HostKVCache]) -> Iterator[None]:
 
 
 def key_of(name: str) -> bytes:
-    """Returns Hearth's key for SGLang's name of a page. The name is usually a hexadecimal SHA-256. Any other name is hashed."""
+    """Returns Hearth's key for an SGLang page name. The name is usually a hexadecimal SHA-256. Any other name is hashed."""
     if PAGE_HASH.fullmatch(name):
         return bytes.fromhex(name)
     return sha256(name.encode()).digest()
 
 
 def _block_sizes(part_bytes: int) -> list[int]:
-    """Returns the sizes of the blocks for a contiguous piece of a page. The state of a large model exceeds one block."""
+    """Returns the block sizes for one contiguous page piece. A large model's state exceeds one block."""
     return [min(BLOCK_BYTES_MAX, part_bytes - start) for start in range(0, part_bytes, BLOCK_BYTES_MAX)]
 
 

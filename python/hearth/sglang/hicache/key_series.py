@@ -1,4 +1,4 @@
-"""The description of the backend's keys for the cluster's router, with one series of keys for each pool."""
+"""The description of the backend's keys for the router, with one key series per pool."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -13,7 +13,7 @@ from .radix_tree import TreeSettings
 def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings) -> EngineLayout:
     """Describes how the engine stores prompts, so that the cluster's router can compute their keys.
 
-    `pools` are those of the engine's first rank by their names.
+    `pools` holds the first rank's pools by name.
     """
     kv_pool = pools[PoolName.KV]
     layout = EngineLayout("SGLang")
@@ -25,7 +25,7 @@ def describe_layout(pools: Mapping[str, PagePool], tree: TreeSettings) -> Engine
         # DeepSeek V4's first pool only numbers the pages, and stores nothing.
         if pool.blocks == 0:
             continue
-        # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
+        # A state has the key of the page that ends at it, although the state pool has single-entry pages.
         series.append(
             KeySeries(
                 layout_id=pool.layout.id.hex(),

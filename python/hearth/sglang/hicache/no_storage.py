@@ -1,4 +1,4 @@
-"""The substitute for `HearthHiCache` in a release of SGLang with which it does not work. It imports nothing of SGLang."""
+"""The substitute for `HearthHiCache` on incompatible SGLang releases. It imports nothing from SGLang."""
 
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,7 +18,7 @@ class NoHits:
 
 
 class NoStorage:
-    """The methods of a storage backend with which every lookup misses and every transfer fails."""
+    """Storage backend methods with which every lookup misses and every transfer fails."""
 
     def _ignore(self, *args: Any, **kwargs: Any) -> None:
         """Returns `None`, which SGLang treats as a miss or a failure where it expects a result."""
@@ -44,7 +44,7 @@ class NoStorage:
 
 
 def reporting_substitute(guard: Guard) -> type:
-    """Returns the class that SGLang creates in place of the backend. It reports the error of `guard` to the cluster."""
+    """Returns the class that SGLang creates in place of the backend. It reports the error in `guard` to the cluster."""
 
     class ReportingNoStorage(NoStorage):
         def __init__(self, storage_config: Any, *args: Any, **kwargs: Any) -> None:

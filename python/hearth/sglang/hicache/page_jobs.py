@@ -1,4 +1,4 @@
-"""The jobs that look up, load or store pages of several pools, and their results for each page."""
+"""Jobs that look up, load or store pages across several pools, and their per-page results."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -10,13 +10,13 @@ from ..control_calls import cutoff
 from .host_pool import PagePool, key_of
 
 PageHashes = Mapping[str, list[str]]
-"""SGLang's hashes of some pages, by the name of their pool."""
+"""SGLang's page hashes, by pool name."""
 PageMemory = Mapping[str, Sequence[Any]]
-"""The buffers of all blocks of some pages, page by page, by the name of their pool."""
+"""The block buffers for a set of pages, page by page, by pool name."""
 PageResults = dict[str, list[bool]]
 """Whether each page was found or transferred completely, by the name of its pool."""
 PageFailures = dict[str, list[str | None]]
-"""For each page the status of a block that has failed, such as `not_stored`, or `None`; by the name of its pool."""
+"""By pool name and then per page: a failed block's status, such as `not_stored`, or `None`."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class BlockBatch:
     client: AdapterClient
     page_keys: list[bytes]
     first_page: int
-    """Position of the first page among those of SGLang's call."""
+    """The first page's position in SGLang's call."""
     block_positions: slice
     """Positions of the blocks in the pool's `PageMemory`."""
 
@@ -37,7 +37,7 @@ def run_jobs(
 ) -> PageFailures:
     """Looks up, loads or stores pages, and waits for the results. `submit` starts the job for one batch of blocks.
 
-    A control call of the engine ends the jobs early. `is_save` is whether they belong to a save, which gets more time then.
+    An engine control call cancels the jobs early. `is_save` is whether they belong to a save, which gets more time then.
     """
     if cutoff.has_passed(is_save=is_save):
         return {name: ["deadline"] * len(hashes) for name, hashes in pages.items()}
@@ -54,7 +54,7 @@ def run_jobs(
             job.cancel()
         raise
 
-    # A page succeeds unless one of its blocks fails. A pool without memory of its own has no blocks.
+    # A page succeeds unless one of its blocks fails. A pool that owns no memory has no blocks.
     failures: PageFailures = {name: [None] * len(hashes) for name, hashes in pages.items()}
     for job, batch in jobs.items():
         cutoff.wait_or_cancel(job, is_save=is_save)
@@ -71,9 +71,9 @@ def successes(failures: PageFailures) -> PageResults:
 
 
 def _block_batches(pool_name: str, pool: PagePool, hashes: list[str]) -> Iterator[BlockBatch]:
-    """Divides the blocks of the pages `hashes` into batches that each fit into one call of a client.
+    """Divides the blocks for the pages in `hashes` into batches that each fit into one client call.
 
-    Each block of a page, such as K or V, has its own client. So a batch has that one block of consecutive pages.
+    Each block in a page, such as K or V, has its own client, so a batch holds the same block from consecutive pages.
     """
     keys = [key_of(page_hash) for page_hash in hashes]
     for page_range in key_batches(len(keys)):

@@ -1,4 +1,4 @@
-"""Calculation of the loadable prefix of a prompt, to which several pools must contribute. Pure."""
+"""Calculation of a prompt's loadable prefix across several pools. Pure."""
 
 from collections.abc import Mapping, Sequence
 from itertools import takewhile
@@ -12,13 +12,12 @@ def prefix_length(pages: Sequence[bool]) -> int:
 
 
 def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[PoolTransfer]) -> PoolTransferResult:
-    """Returns the prefixes of a prompt for which every pool has the pages that SGLang needs to continue after them.
+    """Returns the prompt prefixes for which every pool has the pages that SGLang needs to continue after them.
 
-    `stored` has, for each pool, whether each page of the prompt is stored. The pool of keys and values must have all pages of a
-    prefix. `transfers` state the need of each other pool: all pages too, or only the last ones, as for a sliding window or a
-    state.
+    `stored` indicates, per pool, whether each prompt page is stored. The KV pool must have all pages in a prefix. `transfers`
+    specify what each other pool needs: all pages too, or only the last ones, as for a sliding window or a state.
 
-    The result has the longest such prefix, the longest prefix of each pool alone, and all such prefixes, in pages.
+    The result has the longest such prefix, each individual pool's longest prefix, and all such prefixes, in pages.
     """
     kv_pages = prefix_length(stored[PoolName.KV])
     longest_by_pool = {PoolName.KV: kv_pages}
@@ -28,7 +27,7 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
         if transfer.hit_policy.name == "BLOCK_GROUPS":
             # Such a pool never shortens a loadable prefix.
             continue
-        # With this policy, the number of keys in the transfer is the number of last pages that the pool needs.
+        # With this policy, the transfer's key count is the number of trailing pages that the pool needs.
         if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES:
             window_pages = max(1, len(transfer.keys or ()))
         else:
@@ -44,7 +43,7 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
 
 
 def _prefix_lengths(pages: Sequence[bool], window_pages: int) -> set[int]:
-    """Returns the lengths of the prefixes whose last `window_pages` pages are stored, or all pages of a shorter prefix."""
+    """Returns the prefix lengths for which the last `window_pages` pages are stored, or all pages if the prefix is shorter."""
     lengths = set()
     consecutive_stored = 0
     for length, is_stored in enumerate(pages, 1):

@@ -1,7 +1,7 @@
 """What the storage backend reads from SGLang's radix tree, which SGLang does not pass to a backend.
 
 Only the scheduler's thread may use the tree. This module therefore wraps a method that the scheduler calls in each step. It
-changes nothing in the tree, because the trees of all ranks must stay equal.
+changes nothing in the tree, because all ranks' trees must stay identical.
 """
 
 from collections.abc import Callable
@@ -54,7 +54,7 @@ class TreeSettings:
 
 
 class TreeReader:
-    """Reads the tree of one backend between the steps of the scheduler."""
+    """Reads one backend's tree between scheduler steps."""
 
     def __init__(self, config: HiCacheStorageConfig, guard: Guard, on_settings: Callable[[TreeSettings], None]) -> None:
         """Observes the tree whose backend has `config`. The scheduler's thread calls `on_settings` in its next step."""
@@ -68,7 +68,8 @@ class TreeReader:
     def host_indices_before(self, page_hash: str) -> torch.Tensor | None:
         """Returns the positions in host memory of all tokens before a page that SGLang is saving; `None` if they are unknown.
 
-        This is for SGLang's backup thread, and waits for the scheduler's next step. The positions are valid until that save ends.
+        This is for SGLang's backup thread, and waits for the scheduler's next step. The positions are valid until that save
+        finishes.
         """
         answer: Future[torch.Tensor | None] = Future()
         self._queries.put((page_hash, answer))
@@ -78,11 +79,11 @@ class TreeReader:
             return None
 
     def close(self) -> None:
-        """Ends the observation."""
+        """Stops observing the tree."""
         _readers.discard(self)
 
     def read_tree(self, tree: Any) -> None:
-        """Answers the waiting queries if `tree` is the observed one."""
+        """Responds to the waiting queries if `tree` is the observed one."""
         if self._guard.has_failed or (self._on_settings is None and self._queries.empty()):
             return
         with self._guard:
@@ -103,7 +104,7 @@ def _host_indices_before(tree: Any, page_hash: str) -> torch.Tensor | None:
         return None
     core = tree.tree_core
     for node, _ in tree.ongoing_backup.values():
-        # A node may have been split since its save began, so the page can be in an ancestor.
+        # A node may have been split since its save started, so the page can be in an ancestor.
         hashes = core.get_prefix_hash_values(node) + core.get_hash_values(node)
         if page_hash in hashes:
             path = _host_indices_up_to(core, node)
@@ -112,7 +113,7 @@ def _host_indices_before(tree: Any, page_hash: str) -> torch.Tensor | None:
 
 
 def _host_indices_up_to(core: Any, node: Any) -> torch.Tensor | None:
-    """Returns the positions in host memory of the tokens from the root to the end of `node`; `None` if some are not there."""
+    """Returns the host memory positions for the tokens from the root through `node`; `None` if some are not in host memory."""
     indices = []
     while not core.is_root(node):
         pages = core.build_storage_backup_spec(node, pass_prefix_keys=False)

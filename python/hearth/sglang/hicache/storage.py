@@ -1,9 +1,9 @@
-"""Storage backend `HearthHiCache` for SGLang's hierarchical cache.
+"""The `HearthHiCache` storage backend for SGLang's hierarchical cache.
 
-That cache (HiCache) has three levels: the GPU, pools in host memory, and a storage backend. For a new request, SGLang's prefetch
-threads look up the pages that the first two levels lack, and load those that are found into host memory. Its backup thread stores
-pages after they were copied from the GPU to host memory. The `keys` in all calls are SGLang's hashes of pages, each of which
-covers the whole prompt up to that page.
+That cache (HiCache) has three levels: the GPU, pools in host memory, and a storage backend. For a new request, SGLang's
+prefetch threads look up the pages that are missing from the first two levels, and load those that are found into host memory.
+Its backup thread stores pages after they were copied from the GPU to host memory. The `keys` in all calls are SGLang's page
+hashes. Each hash covers the whole prompt up to that page.
 """
 
 import logging
@@ -59,9 +59,9 @@ RETRY_SECONDS_MAX = 5
 """Longest time for which saves are retried without a success. It is short, because SGLang cannot evict the pages of waiting
 saves."""
 RETRY_PAUSE_SECONDS = 0.1
-"""Pause before a save is repeated. Without it the thread would spin, because calls to an unavailable store fail at once."""
+"""Delay before a save is retried. Without it the thread would spin, because calls to an unavailable store fail immediately."""
 BATCH_GAP_SECONDS_MAX = 1
-"""Longest pause between two batches that count as one save. SGLang does not tell a backend where a save begins."""
+"""Longest pause between two batches that count as one save. SGLang does not report to a backend where a save starts."""
 COPIES_UNSUPPORTED = "SGLang passes copies of its pages, but Hearth transfers pages only in place"
 LOST_PAGES = EngineProblem(
     "sharing",
@@ -73,9 +73,9 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 def guarded(method: Method) -> Method:
-    """Decorates a method of `HearthHiCache`, so that an error in the adapter does not reach SGLang.
+    """Decorates a `HearthHiCache` method, so that an error in the adapter does not reach SGLang.
 
-    The call that fails and all later calls are answered by `NoStorage`, with which every page is a miss.
+    The call that fails and all later calls are handled by `NoStorage`, with which every page is a miss.
     """
 
     @wraps(method)
@@ -100,7 +100,7 @@ class HearthHiCache(HiCacheStorage):
     """
 
     rank_keyed_mha_drafts = True
-    """Makes every rank store its pages of a draft model with MHA, even if one rank stores those of the main model."""
+    """Makes every rank store its pages for an MHA draft model, even if one rank stores the main model's pages."""
 
     def __init__(self, storage_config: HiCacheStorageConfig, *options: Any, **named_options: Any) -> None:
         """Creates a backend. SGLang starts even if the store is unavailable.
@@ -119,7 +119,8 @@ class HearthHiCache(HiCacheStorage):
     @staticmethod
     def _check_interface() -> None:
         """Raises `InterfaceError` unless SGLang calls the backend as it expects. Also installs the wrappers of control calls."""
-        # The base class of SGLang 0.5 lacks these names. That release calls `close` nevertheless, and does not use the others.
+        # SGLang 0.5's base class does not have these names. That release calls `close` nevertheless, and does not use the
+        # others.
         later_names = ("close", "consumes_kv_hints", "rank_keyed_mha_drafts") if is_before_1_0() else ()
         require_overrides(HearthHiCache, "__init__", *later_names)
         for entry in SGLANG_HICACHE_NEEDS:
@@ -141,7 +142,7 @@ class HearthHiCache(HiCacheStorage):
         self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
         self._save_trace = new_traceparent()
-        # For each pool whose last batch was full: the hash of its last page, and the time of its end.
+        # For each pool whose last batch was full: its last page's hash, and the time at which it finished.
         self._full_batches: dict[str, tuple[str, float]] = {}
         self._stats = StorageMetrics()
         self._tree_settings = TreeSettings()
@@ -159,12 +160,12 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def consumes_kv_hints(self) -> bool:
-        """Returns whether SGLang should pass the hints of a request to lookups and loads."""
+        """Returns whether SGLang should pass a request's hints to lookups and loads."""
         return True
 
     @guarded
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
-        """Identifies the weights, and registers SGLang's host pool of keys and values.
+        """Identifies the weights, and registers SGLang's KV host pool.
 
         SGLang calls this when it attaches the backend, before any lookup or transfer.
         """
@@ -182,9 +183,9 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
-        """Maps the pages of a host pool to blocks of Hearth.
+        """Maps a host pool's pages to Hearth blocks.
 
-        SGLang calls this for each pool of a model that has several, such as one for sliding windows or for states.
+        SGLang calls this for each pool if a model has several, such as one for sliding windows or for states.
         """
         with self._identity.lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
@@ -193,7 +194,7 @@ class HearthHiCache(HiCacheStorage):
 
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
-        """Returns how many of the pages `keys` are stored without a gap, from the first one on.
+        """Returns how many leading pages in `keys` are stored without a gap.
 
         SGLang calls this before it loads a prompt, and then loads only these pages.
         """
@@ -206,11 +207,11 @@ class HearthHiCache(HiCacheStorage):
         pool_transfers: list[PoolTransfer] | None = None,
         extra_info: HiCacheStorageExtraInfo | None = None,
     ) -> PoolTransferResult:
-        """Returns the prefixes of the pages `keys` that can be loaded, for a model with several pools.
+        """Returns the loadable prefixes of `keys`, for a model with several pools.
 
-        SGLang calls this in place of `batch_exists`. `pool_transfers` state which pages each further pool must have.
+        SGLang calls this in place of `batch_exists`. `pool_transfers` state which pages each additional pool must have.
 
-        This also starts to execute the request's hints, because SGLang does not report the end of a request to a backend.
+        This also starts executing the request's hints, because SGLang does not report request completion to a backend.
         """
         transfers = pool_transfers or []
         pages = {PoolName.KV: keys}
@@ -225,7 +226,7 @@ class HearthHiCache(HiCacheStorage):
             return PoolTransferResult.empty()
         self._execute_hints(pools, keys, extra_info)
 
-        # The request does not wait for a slow lookup, and may end before it.
+        # The request does not wait for a slow lookup, and may finish before it.
         record_causes(request_id, [("late_or_failed", PROMPT_END)])
         deadline_ms = self._settings.lookup_timeout_ms
         failures = run_jobs(pools, pages, lambda batch: batch.client.submit_lookup(batch.page_keys, deadline_ms=deadline_ms))
@@ -237,7 +238,7 @@ class HearthHiCache(HiCacheStorage):
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
-        """Loads pages directly into the host pool of keys and values, and returns whether each was loaded.
+        """Loads pages directly into the KV host pool, and returns whether each was loaded.
 
         SGLang calls this after a lookup, with `host_indices`, the positions that it has allocated for the pages' tokens.
         """
@@ -248,9 +249,9 @@ class HearthHiCache(HiCacheStorage):
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
-        """Stores pages directly from the host pool of keys and values, and returns whether each is stored.
+        """Stores pages directly from the KV host pool, and returns whether each is stored.
 
-        SGLang's backup thread calls this with `host_indices`, the positions of the pages' tokens in that pool.
+        SGLang's backup thread calls this with `host_indices`, the pages' token positions in that pool.
         """
         transfer = PoolTransfer(PoolName.KV, host_indices, keys=keys)
         return self.batch_set_v2([transfer], extra_info)[PoolName.KV]
@@ -261,7 +262,7 @@ class HearthHiCache(HiCacheStorage):
     ) -> dict[str, list[bool]]:
         """Loads pages into several host pools, and returns for each pool whether each page was loaded.
 
-        Each transfer names a pool, the hashes of the pages, and the positions that SGLang has allocated for them.
+        Each transfer names a pool, the page hashes, and the positions that SGLang has allocated for them.
         """
         return self._load(_hashes_of(transfers), self._memory_of(transfers), extra_info)
 
@@ -271,7 +272,7 @@ class HearthHiCache(HiCacheStorage):
     ) -> dict[str, list[bool]]:
         """Stores pages from several host pools, and returns for each pool whether each page is stored.
 
-        Each transfer names a pool, the hashes of the pages, and their positions in the pool.
+        Each transfer names a pool, the page hashes, and the pages' positions in the pool.
         """
         pools = self._current_pools(is_save=True)
         if pools is None:
@@ -299,7 +300,7 @@ class HearthHiCache(HiCacheStorage):
         if prefix_transfers and _has_all_pages(results):
             first = prefix_transfers[0]
             last_hash, ended = self._full_batches.pop(first.name, ("", began))
-            # A lookup of the earlier pages for each batch of a save would take quadratic time.
+            # Looking up the earlier pages for each batch in a save would take quadratic time.
             is_same_save = earlier_hashes[-1:] == [last_hash] and began < ended + BATCH_GAP_SECONDS_MAX
             if earlier_hashes and not is_same_save:
                 self._save_lost_pages(pools, prefix_transfers, earlier_hashes)
@@ -311,12 +312,12 @@ class HearthHiCache(HiCacheStorage):
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
     ) -> list[torch.Tensor | None]:
-        """Refuses to load copies of pages. SGLang's base class requires this method."""
+        """Refuses to load page copies. SGLang's base class requires this method."""
         raise InterfaceError(COPIES_UNSUPPORTED)
 
     @guarded
     def get(self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None) -> torch.Tensor | None:
-        """Refuses to load a copy of a page. SGLang's base class requires this method."""
+        """Refuses to load a page copy. SGLang's base class requires this method."""
         raise InterfaceError(COPIES_UNSUPPORTED)
 
     @guarded
@@ -327,12 +328,12 @@ class HearthHiCache(HiCacheStorage):
         target_locations: Any = None,
         target_sizes: Any = None,
     ) -> bool:
-        """Refuses to store copies of pages. SGLang's base class requires this method."""
+        """Refuses to store page copies. SGLang's base class requires this method."""
         raise InterfaceError(COPIES_UNSUPPORTED)
 
     @guarded
     def set(self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None) -> bool:
-        """Refuses to store a copy of a page. SGLang's base class requires this method."""
+        """Refuses to store a page copy. SGLang's base class requires this method."""
         raise InterfaceError(COPIES_UNSUPPORTED)
 
     def exists(self, key: str) -> bool:
@@ -351,7 +352,7 @@ class HearthHiCache(HiCacheStorage):
         return stats
 
     def close(self) -> None:
-        """Ends the background threads and closes the connections. SGLang calls this when it detaches the backend."""
+        """Stops the background threads and closes the connections. SGLang calls this when it detaches the backend."""
         self._resources.close()
 
     def _memory_of(self, transfers: list[PoolTransfer]) -> PageMemory:
@@ -385,7 +386,7 @@ class HearthHiCache(HiCacheStorage):
             return
         keys = [key_of(page_hash) for page_hash in [*_earlier_hashes(extra_info), *hashes]]
         for name in self._tree_settings.prefix_pools:
-            # Each block of a page, such as K or V, has a client of its own.
+            # Each block in a page, such as K or V, has its own client.
             for client in pools[name].clients:
                 self._hints.execute(hints, client, keys, pools[PoolName.KV].page_tokens)
 
@@ -416,7 +417,7 @@ class HearthHiCache(HiCacheStorage):
             # The keys are remembered, so that their blocks can be demoted after a change of the weights.
             self._identity.used_blocks.add(batch.page_keys)
             buffers = memory[batch.pool_name][batch.block_positions]
-            # A put states the position of its pages in the prompt, because Hearth evicts the ends of prompts first.
+            # A put carries its pages' position in the prompt, because Hearth evicts prompt tails first.
             depth = pages_before + batch.first_page
             client = batch.client.with_trace(self._save_trace)
             return client.submit_put(batch.page_keys, buffers, deadline_ms=self._settings.save_timeout_ms, depth=depth)
@@ -424,10 +425,12 @@ class HearthHiCache(HiCacheStorage):
         return successes(run_jobs(pools, _hashes_of(transfers), submit_put, is_save=True))
 
     def _save_lost_pages(self, pools: dict[str, PagePool], saved: list[PoolTransfer], earlier_hashes: list[str]) -> None:
-        """Stores the pages that Hearth lacks of `earlier_hashes`, which precede the pages in `saved` in their prompt.
+        """Stores the pages in `earlier_hashes` that are missing from Hearth. They precede the pages in `saved` in their
+        prompt.
 
-        SGLang saves a page only once. Without this, no other engine could load a conversation after the loss of an early page,
-        for as long as this engine has it (INV-REUSE). Earlier windows and states are not saved, because new pages have their own.
+        SGLang saves a page only once. Without this, no other engine could load a conversation after an early page is lost,
+        for as long as this engine has it (INV-REUSE). Earlier windows and states are not saved, because new pages have their
+        own.
         """
 
         def submit_lookup(batch: BlockBatch) -> Job:
@@ -455,9 +458,10 @@ class HearthHiCache(HiCacheStorage):
                 return
 
     def _retry(self, save: Callable[[], PageResults]) -> PageResults:
-        """Calls `save` until it has stored all pages, for at most `RETRY_SECONDS_MAX`. Returns the results of the last attempt.
+        """Calls `save` until it has stored all pages, for at most `RETRY_SECONDS_MAX`. Returns the last attempt's results.
 
-        This bridges a short stall of the store. SGLang does not repeat a save, and the next turn may go to another engine.
+        This bridges a short store stall. SGLang does not repeat a save, and the conversation's next turn may go to another
+        engine.
         """
         # Only a success resets the deadline, so that each save during a long outage has a single attempt.
         if self._retry_until is None:
@@ -474,10 +478,10 @@ class HearthHiCache(HiCacheStorage):
             time.sleep(RETRY_PAUSE_SECONDS)
 
     def _current_pools(self, *, is_save: bool = False) -> dict[str, PagePool] | None:
-        """Returns the pools with the layouts of the current weights, and switches to these layouts after a change.
+        """Returns the pools with the layouts for the current weights, and switches to these layouts after a change.
 
-        Returns `None` if no page may be transferred now: during an update of the weights, and for a save also while SGLang's
-        caches may have pages of earlier weights.
+        Returns `None` if no page may be transferred now: during a weight update, and for a save also while SGLang's caches
+        may have pages from earlier weights.
         """
         with self._identity.lock:
             may_transfer = self._weights.may_transfer(is_save=is_save)
@@ -509,10 +513,10 @@ class HearthHiCache(HiCacheStorage):
         return describe_layout(self._pools, self._tree_settings), self._traits
 
     def _page_pool(self, host_pool: HostKVCache, name: str, origin: BlockOrigin) -> PagePool:
-        """Returns the mapping of SGLang's host pool `name` to the blocks of one origin in Hearth."""
+        """Returns the mapping from the SGLang host pool `name` to one origin's Hearth blocks."""
         part_bytes = part_bytes_of(host_pool)
         head_groups = head_groups_of(self._config, host_pool)
-        # Each group of heads is stored apart, and has an equal share of every part.
+        # Each head group is stored separately, and has an equal share of every part.
         if head_groups:
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
 
@@ -538,7 +542,7 @@ def _hashes_of(transfers: list[PoolTransfer]) -> PageHashes:
 
 
 def _earlier_hashes(extra_info: HiCacheStorageExtraInfo | None) -> list[str]:
-    """Returns the hashes of the pages that precede those of a call in their prompt."""
+    """Returns the page hashes that precede a call's pages in their prompt."""
     return (extra_info.prefix_keys or []) if extra_info else []
 
 
@@ -547,9 +551,9 @@ def _has_all_pages(results: PageResults) -> bool:
 
 
 def _lost_runs(failures: list[str | None]) -> list[slice]:
-    """Returns the runs of pages that a lookup has found missing, each at most as long as one of SGLang's own saves.
+    """Returns the page runs that a lookup has found missing, each at most as long as a regular SGLang save.
 
-    A page whose lookup has failed is not missing, because saving it again would add to the load of a slow store.
+    A page whose lookup has failed is not missing, because saving it again would put more pressure on a slow store.
     """
     runs = []
     start = 0
@@ -564,8 +568,8 @@ def _lost_runs(failures: list[str | None]) -> list[slice]:
 def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:
     """Returns the hints that accompany a lookup or a load.
 
-    `kv.demote` is omitted. SGLang does not report the end of a request, and the request's own load would cancel an
-    earlier demotion.
+    `kv.demote` is omitted. SGLang does not report request completion, and the request's own load would cancel an earlier
+    demotion.
     """
     envelope = None
     if extra_info and extra_info.extra_info:

@@ -26,7 +26,7 @@ UNIFORM_ARCHITECTURES = frozenset(
 
 @dataclass(frozen=True)
 class DevicePool:
-    """The keys and values of one tensor parallel rank."""
+    """One tensor parallel rank's keys and values."""
 
     pages: CachePages
     page_count: int
@@ -73,12 +73,12 @@ class DevicePool:
 
     @property
     def part(self) -> WorkerPart:
-        """This rank's part of a segment. Ranks with equal pages have the same part, and take turns to write it."""
+        """This rank's segment part. Ranks with identical pages share a part, and write it round-robin."""
         return WorkerPart(index=self.rank // self.replicas, writers=self.replicas, turn=self.rank % self.replicas)
 
     @property
     def part_count(self) -> int:
-        """Number of the parts of a segment: one for each rank with distinct pages."""
+        """Parts per segment: one for each rank with distinct pages."""
         return self.rank_count // self.replicas
 
 
@@ -111,7 +111,7 @@ def _layers_of(pool: Any, page_count: int, page_tokens: int) -> list[torch.Tenso
     # The first dimension of a tensor counts either tokens or pages.
     by_token: list[torch.Tensor] = []
     by_page: list[torch.Tensor] = []
-    # With ordinary attention (MHA), each layer has a tensor of keys and one of values. With latent attention it has one.
+    # With ordinary attention (MHA), each layer has a key tensor and a value tensor. With latent attention it has one.
     if type(pool) is MHATokenToKVPool:
         if pool.k_scale_buffer is not None or pool.native_k_scale_buffer is not None:
             _refuse("a quantized cache with separate scales")

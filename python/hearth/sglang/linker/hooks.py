@@ -1,8 +1,8 @@
-"""The two methods of SGLang that the linker wraps.
+"""The two SGLang methods that the linker wraps.
 
-Segments end at fixed positions of a prompt, but a lookup begins where the engine's own cache ends, and a save has one node of
-the radix tree. SGLang does not pass these positions to a linker, so two wrappers record them. A wrong position costs only hits,
-because the key of a segment is the hash of its last page (INV-SAME).
+Segments end at fixed prompt positions, but a lookup starts where the engine's prefix cache ends, and a save covers one radix
+tree node. SGLang does not pass these positions to a linker, so two wrappers record them. A wrong position costs only hits,
+because a segment's key is its last page's hash (INV-SAME).
 """
 
 from collections.abc import Callable
@@ -23,16 +23,16 @@ class LookupCaller:
 
     wrapper: UnifiedCacheLinkerWrapper
     tokens_before: int
-    """Number of the prompt's tokens that precede the pages of the lookup."""
+    """Number of prompt tokens before the lookup's pages."""
 
 
 @dataclass(frozen=True)
 class WrappedCall:
-    """A running call of a wrapped method. Its arguments are read only later, within the linker's `Guard`."""
+    """A running call to a wrapped method. Its arguments are read only later, within the linker's `Guard`."""
 
     wrapper: UnifiedCacheLinkerWrapper
     argument: Any
-    """The request of a lookup, or the tree's node of a save."""
+    """A lookup's request, or a save's tree node."""
 
 
 _lookup_call: ContextVar[WrappedCall] = ContextVar("the caller of a lookup, and its request")
@@ -40,7 +40,7 @@ _save_call: ContextVar[WrappedCall] = ContextVar("the caller of a save, and its 
 
 
 def caller_of_lookup() -> LookupCaller:
-    """Returns the SGLang object that has requested the current lookup, and the position of the lookup in its prompt.
+    """Returns the SGLang object that has requested the current lookup, and the lookup's position in its prompt.
 
     This works only within `HearthLinker.submit_lookup`, around which the wrapper from `install_hooks` records both.
     """
@@ -49,10 +49,10 @@ def caller_of_lookup() -> LookupCaller:
 
 
 def slots_up_to_save() -> torch.Tensor:
-    """Returns the position of each token in the device's pool, from the start of the prompt to the end of the current save.
+    """Returns each token's position in the device pool, from the start of the prompt to the end of the current save.
 
-    This works only within `HearthLinker.offload`, around which the wrapper from `install_hooks` records the saved node. SGLang
-    keeps all of these tokens in place until the save has ended.
+    This works only within `HearthLinker.offload`, around which the wrapper from `install_hooks` records the saved node.
+    SGLang keeps all these tokens in place until the save has finished.
     """
     call = _save_call.get()
     return call.wrapper.cache.path_device_indices(call.argument)

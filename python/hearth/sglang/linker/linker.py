@@ -1,10 +1,10 @@
 """`HearthLinker`, the class that SGLang calls. It leaves keys, layouts and transfers to `SegmentStore`.
 
-Loads use SGLang's mode `prefetch`, in which a request waits in the queue and a failed load is computed. In the other mode,
+Loads use SGLang's `prefetch` mode, in which a request waits in the queue and a failed load is computed. In the other mode,
 `layer_wise`, a failed load would abort its request (INV-HARMLESS).
 
-SGLang combines the results of all ranks with collectives. It does not combine whether a save was accepted, so every rank accepts
-every save, also after an error.
+SGLang combines all ranks' results with collectives. It does not combine whether a save was accepted, so every rank accepts
+every save, even after an error.
 """
 
 from collections import deque
@@ -36,7 +36,7 @@ from .segment_store import SegmentStore
 class HearthLinker(UnifiedCacheLinker):
     """Stores pages from the device's pool, and loads them back. SGLang calls it from the scheduler's thread.
 
-    If the store is slow, full or unavailable, the pages are misses. From the first error of the adapter on, all are.
+    If the store is slow, full or unavailable, the pages are misses. After the adapter's first error, all pages are misses.
     """
 
     load_mode = "prefetch"
@@ -45,7 +45,7 @@ class HearthLinker(UnifiedCacheLinker):
     def __init__(
         self, server_args: Any, params: Any, *, components: set[Any], extra_config: dict[str, Any], forward_stream: Any
     ) -> None:
-        """Creates the linker of one rank, which includes the self-test of the GPU transport.
+        """Creates one rank's linker, and runs the GPU transport's self-test.
 
         Raises:
             ConfigError: A setting is invalid.
@@ -83,10 +83,11 @@ class HearthLinker(UnifiedCacheLinker):
         install_control_hooks()
 
     def submit_lookup(self, rid: str, transfers: list[PoolTransfer], peer_hint: str | None = None) -> LookupFuture | None:
-        """Starts to look up the pages of a prompt that follow those in SGLang's own cache. Returns `None` for an immediate miss.
+        """Starts looking up the prompt pages that follow those in SGLang's prefix cache. Returns `None` for an immediate
+        miss.
 
-        SGLang calls this for a request in its queue, and polls the returned future. The future's result lists every number of
-        pages that this rank can load. SGLang then calls `prefetch` for the greatest number that all ranks have listed.
+        SGLang calls this for a request in its queue, and polls the returned future. The future's result lists every page
+        count that this rank can load. SGLang then calls `prefetch` for the largest count that all ranks have listed.
         """
         if self._store is None or self._guard.has_failed:
             return None
@@ -101,10 +102,11 @@ class HearthLinker(UnifiedCacheLinker):
         return None
 
     def lookup(self, rid: str, transfers: list[PoolTransfer]) -> list[int]:
-        """Confirms that all pages of `transfers` can be loaded, by returning their number.
+        """Confirms that all pages in `transfers` can be loaded, by returning their count.
 
-        SGLang calls this before a load that is shorter than this rank's result of `submit_lookup`, because another rank has found
-        less. The store is not asked again, because the scheduler would have to wait. The load fails if a segment is missing.
+        SGLang calls this before a load that is shorter than this rank's `submit_lookup` result, because another rank has
+        found less. The store is not asked again, because the scheduler would have to wait. The load fails if a segment is
+        missing.
         """
         with self._guard:
             return [len(transfers[0].keys)]
@@ -112,7 +114,8 @@ class HearthLinker(UnifiedCacheLinker):
         return []
 
     def prefetch(self, transfers: list[PoolTransfer]) -> Future[bool] | None:
-        """Starts to load pages into the device memory that SGLang has allocated for them. Returns `None` for an immediate miss.
+        """Starts loading pages into the device memory that SGLang has allocated for them. Returns `None` for an immediate
+        miss.
 
         SGLang calls this after a lookup with a hit, and polls the returned future, whose result is whether all pages have
         arrived. If they have on all ranks, SGLang adds them to its cache. Otherwise it computes them.
@@ -125,10 +128,10 @@ class HearthLinker(UnifiedCacheLinker):
         return None
 
     def offload(self, transfers: list[PoolTransfer], session_id: str | None = None) -> bool:
-        """Starts to save the pages of one node of SGLang's radix tree, which is a run of tokens that it has cached.
+        """Starts saving the pages in one SGLang radix tree node, which is a run of cached tokens.
 
-        Returns true, which means that the save is accepted, even if nothing can be saved: all ranks must have the same queue of
-        saves. SGLang keeps the pages until it has collected the result with `pop_completed_offload`.
+        Returns true, which means that the save is accepted, even if nothing can be saved: all ranks must have the same save
+        queue. SGLang keeps the pages until it has collected the result with `pop_completed_offload`.
         """
         save = completed_save(is_saved=False)
         # SGLang offers all nodes again that were not saved, so an outage must cost little for each.
@@ -140,7 +143,7 @@ class HearthLinker(UnifiedCacheLinker):
         return True
 
     def num_completed_offloads(self) -> int:
-        """Returns how many saves have ended, counted from the oldest up to the first that still needs its pages.
+        """Returns how many saves have finished, counted from the oldest up to the first that still needs its pages.
 
         SGLang polls this, and collects as many results with `pop_completed_offload` as all ranks have.
         """
@@ -150,7 +153,7 @@ class HearthLinker(UnifiedCacheLinker):
         return len(self._saves)
 
     def pop_completed_offload(self) -> bool:
-        """Removes the oldest save, which has ended, and returns whether its pages were copied for storing.
+        """Removes the oldest save, which has finished, and returns whether its pages were copied for storing.
 
         SGLang may evict the pages after this call. After a failure, it offers them again later.
         """
@@ -161,19 +164,19 @@ class HearthLinker(UnifiedCacheLinker):
         return False
 
     def load(self, rid: str, transfers: list[PoolTransfer]) -> bool:
-        """Refuses the load. SGLang calls this only in its mode `layer_wise`, which this linker does not use."""
+        """Refuses the load. SGLang calls this only in its `layer_wise` mode, which this linker does not use."""
         return False
 
     def start_layer_wise_loading(self) -> int:
-        """Returns -1, which is SGLang's value for a step without loads in the mode `layer_wise`. This linker never has any."""
+        """Returns -1, which is SGLang's value for a step without loads in `layer_wise` mode. This linker never has any."""
         return -1
 
     def finish_layer_wise_loading(self, counter_index: int) -> bool:
-        """Returns true, which means that no load of a step has failed. This linker has no loads in the mode `layer_wise`."""
+        """Returns true, which means that no load in the step has failed. This linker has no loads in `layer_wise` mode."""
         return True
 
     def cancel_queued_load(self, rid: str) -> bool:
-        """Returns false, which means that nothing was cancelled. This linker queues no loads in the mode `layer_wise`."""
+        """Returns false, which means that nothing was cancelled. This linker queues no loads in `layer_wise` mode."""
         return False
 
     def reset(self) -> None:
@@ -185,12 +188,12 @@ class HearthLinker(UnifiedCacheLinker):
             lookup.cancel()
         if self._store:
             self._store.stop_loads()
-        # A save cannot be cancelled, but ends as soon as its pages are copied, without waiting for a put.
+        # A save cannot be cancelled, but finishes as soon as its pages are copied, without waiting for a put.
         wait(self._saves)
         self._saves.clear()
 
     def close(self) -> None:
-        """Ends all transfers, the threads and the connections."""
+        """Stops all transfers and threads, and closes the connections."""
         self.reset()
         self._store = None
         self._resources.close()

@@ -1,6 +1,6 @@
-"""The loads of one rank as SGLang's futures.
+"""One rank's loads, exposed as futures for SGLang.
 
-SGLang uses a load only if all of its pages have arrived on all ranks. It reuses the pages once the future is done, so even a
+SGLang uses a load only if all its pages have arrived on all ranks. It reuses the pages once the future is done, so even a
 cancelled future is done only after the last write (INV-FENCE).
 """
 
@@ -15,7 +15,7 @@ from ...engine.device.transfer import PlannedLoad, SegmentTransfer
 
 
 class LoadFuture(Future[bool]):
-    """The result of a load: whether all of its segments have arrived."""
+    """A load's result: whether all its segments have arrived."""
 
     def __init__(self, loader: SegmentLoader, name: str) -> None:
         super().__init__()
@@ -23,7 +23,7 @@ class LoadFuture(Future[bool]):
         self._name = name
 
     def cancel(self) -> bool:
-        """Asks the loader to end the load early. SGLang calls this when it no longer wants the pages.
+        """Asks the loader to stop the load early. SGLang calls this when it no longer wants the pages.
 
         Returns false, because the future is not cancelled: it gets its result once nothing writes to the pages any more.
         """
@@ -32,7 +32,7 @@ class LoadFuture(Future[bool]):
         return False
 
     def record_result(self, result: LoadResult) -> None:
-        """Completes the future with whether all keys were loaded. The loader's thread calls this when the load has ended."""
+        """Completes the future with whether all keys were loaded. The loader's thread calls this when the load has finished."""
         self.set_result(result.keys == result.planned.key_count)
 
 

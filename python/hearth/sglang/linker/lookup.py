@@ -1,11 +1,12 @@
-"""The result of a lookup, which determines when SGLang starts a load and how long that is.
+"""The lookup result, which determines when SGLang starts a load and how many pages it covers.
 
 As soon as a lookup is done, SGLang takes pages from the device's pool for everything that was found, although the request is
-still in the queue. It adds these pages to its radix tree when the load has ended. Two rules prevent a waste of the pool:
+still in the queue. It adds these pages to its radix tree when the load has finished. Two rules avoid wasting pool pages:
 
-1. If the load of another request has the last page that was found, the lookup ends after that load, as a miss. Its request
-   then finds the pages in the tree. So requests with a common prefix load it once.
-2. A load leaves a part of the pool free. SGLang would otherwise abort a running request for lack of pages (INV-HARMLESS).
+1. If another request's load includes the last page found, the lookup finishes after that load, as a miss. Its request then
+   finds the pages in the tree. So requests with a common prefix load it once.
+2. A load leaves a part of the pool free. SGLang would otherwise abort a running request when it runs out of pages
+   (INV-HARMLESS).
 """
 
 from concurrent.futures import Future
@@ -17,12 +18,12 @@ from ...engine.interface import Guard
 from .hooks import LookupCaller
 
 RESERVE_DIVISOR = 16
-"""Loads leave 1/N of the pool to running requests, where N is this value. That suffices for some seconds of decoding."""
+"""Loads leave 1/N of the pool to running requests, where N is this value. That suffices for a few seconds of decoding."""
 
 
 @dataclass(frozen=True)
 class Leader:
-    """The prefetch of another request, for which a lookup waits."""
+    """Another request's prefetch that a lookup waits for."""
 
     handle: Any
     """Its key in SGLang's dictionary of running prefetches."""
@@ -30,16 +31,16 @@ class Leader:
 
 
 class LookupFuture:
-    """The result of a lookup, with those methods of a future that SGLang calls, all from the scheduler's thread.
+    """A lookup result with the future methods that SGLang calls, all from the scheduler thread.
 
-    SGLang calls the lookup and the load of a request together a *prefetch*. If another request's prefetch has the pages that this
-    lookup has found, that prefetch is the *leader*, and this future is done only after it has ended.
+    SGLang calls a request's lookup and load together a *prefetch*. If another request's prefetch has the pages that this
+    lookup has found, that prefetch is the *leader*, and this future is done only after the leader has finished.
     """
 
     def __init__(self, found: Future[list[int]], hashes: list[str], caller: LookupCaller, guard: Guard) -> None:
-        """Wraps the running lookup `found` of the pages with `hashes`.
+        """Wraps the running lookup `found` for the pages with `hashes`.
 
-        The result of `found` lists, in ascending order, each number of these pages at which a stored segment ends.
+        The result of `found` lists, in ascending order, each page count at which a stored segment ends.
         """
         self._found = found
         self._hashes = hashes
@@ -53,7 +54,7 @@ class LookupFuture:
         self._leader: Leader | None = None
 
     def cancel(self) -> bool:
-        """Makes the future done and cancelled at once, which SGLang treats as a miss."""
+        """Immediately marks the future as done and cancelled, which SGLang treats as a miss."""
         self._is_cancelled = True
         self._is_done = True
         return True
@@ -63,7 +64,7 @@ class LookupFuture:
         return self._is_cancelled
 
     def done(self) -> bool:
-        """Returns whether the lookup has ended, and no other request is still fetching the same pages.
+        """Returns whether the lookup has finished, and no other request is still fetching the same pages.
 
         SGLang polls this, and calls `result` once it is true on all ranks. It stays true from then on, which SGLang asserts.
         """
@@ -77,10 +78,10 @@ class LookupFuture:
         return self._is_done
 
     def result(self) -> list[int]:
-        """Returns every number of pages that this rank can load now. SGLang allocates the pages directly after this call.
+        """Returns every page count that this rank can load now. SGLang allocates the pages directly after this call.
 
-        Numbers that would leave too little of the pool to running requests are left out. The list is empty if the lookup has
-        waited for another request's load, whose pages this request finds in SGLang's own cache.
+        Counts that would leave too little of the pool to running requests are left out. The list is empty if the lookup has
+        waited for another request's load, whose pages this request finds in SGLang's prefix cache.
         """
         if self._leader is not None:
             # This holds even if that load has failed, so that the request does not wait for a second deadline.
@@ -98,7 +99,7 @@ class LookupFuture:
     def _choose_leader(self) -> None:
         """Sets `_leader` to another request's prefetch that fetches the pages which this lookup has found, or to `None`.
 
-        The former leader stays as long as it is worth waiting for, even after it has ended.
+        The previous leader stays as long as it is worth waiting for, even after it has finished.
         """
         # A miss has nothing to wait for.
         if not self._found.result():
@@ -113,7 +114,7 @@ class LookupFuture:
             if prefetch.lookup_future is self:
                 is_earlier = False
                 continue
-            # A prefetch that already loads waits for no lookup, so it may lead even if it began later.
+            # A prefetch that is already loading waits for no lookup, so it may lead even if it started later.
             is_loading = prefetch.lookup_future is None
             if (is_earlier or is_loading) and self._is_worth_waiting_for(prefetch):
                 self._leader = Leader(handle, prefetch)
@@ -127,15 +128,15 @@ class LookupFuture:
         if prefetch.discard:
             return False
         found_pages = self._found.result()[-1]
-        # `key` has the tokens of the other prompt, of which SGLang had `device_hit_len` in its own cache. When SGLang starts the
-        # load, it shortens `key` to the stored pages and clears `lookup_future`.
+        # `key` holds the other prompt's tokens, of which SGLang had `device_hit_len` in its prefix cache. When SGLang starts
+        # the load, it shortens `key` to the stored pages and clears `lookup_future`.
         other_pages = (len(prefetch.key) - prefetch.device_hit_len) // self._page_tokens
         is_loading = prefetch.lookup_future is None
-        # The pages enter SGLang's tree only when the whole load has ended, so a load of its own serves this request sooner.
+        # The pages enter SGLang's tree only when the whole load has finished, so a separate load serves this request sooner.
         if is_loading and other_pages > SHARED_LENGTH_FACTOR * found_pages:
             return False
 
-        # Each list of hashes begins where the engine's cache ended for its request.
+        # Each hash list starts where its request's prefix cache hit ended.
         last_found_index = found_pages - 1
         offset_pages = (self._tokens_before - prefetch.device_hit_len) // self._page_tokens
         other_index = offset_pages + last_found_index

@@ -1,4 +1,4 @@
-"""The substitute for `HearthLinker` in a release of SGLang with which it does not work. It imports nothing of SGLang."""
+"""The substitute for `HearthLinker` on incompatible SGLang releases. It imports nothing from SGLang."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ class NoLinker:
         self.pools: dict[str, object] = {}
 
     def lookup(self, *args: Any, **kwargs: Any) -> list[int]:
-        """Returns that no number of pages can be loaded, so that SGLang computes the prompt."""
+        """Returns no loadable page counts, so that SGLang computes the prompt."""
         return []
 
     def start_layer_wise_loading(self, *args: Any, **kwargs: Any) -> int:
@@ -26,12 +26,12 @@ class NoLinker:
         return -1
 
     def num_completed_offloads(self, *args: Any, **kwargs: Any) -> int:
-        """Returns that SGLang has no result of a save to collect."""
+        """Returns 0: SGLang has no save results to collect."""
         return 0
 
 
 def reporting_substitute(guard: Guard) -> type:
-    """Returns the class that SGLang creates in place of the linker. It reports the error of `guard` to the cluster."""
+    """Returns the class that SGLang creates in place of the linker. It reports the error in `guard` to the cluster."""
 
     class ReportingNoLinker(NoLinker):
         def __init__(self, *args: Any, **kwargs: Any) -> None:

@@ -1,4 +1,4 @@
-"""The hook that takes the linker's GPU memory before SGLang measures what is free for its cache."""
+"""The hook that reserves the linker's GPU memory before SGLang measures the memory available for its cache."""
 
 from collections.abc import Callable
 from typing import Any

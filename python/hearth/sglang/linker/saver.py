@@ -1,6 +1,6 @@
-"""The saves of one rank as SGLang's futures. A thread of their own waits for the page numbers, which are on the device.
+"""One rank's saves, exposed as futures for SGLang. A dedicated thread waits for the page numbers, which are on the device.
 
-SGLang can neither evict the pages of a save nor flush its cache until the save has ended. A save therefore ends as soon as
+SGLang can neither evict a save's pages nor flush its cache until the save has finished. A save therefore finishes as soon as
 its pages are copied, and the puts continue from staging memory (INV-HARMLESS).
 """
 
@@ -38,25 +38,25 @@ class RankSaves:
     def submit(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event]
     ) -> Future[bool]:
-        """Queues the save of this rank's share of some segments, which starts after the device's `start_events`.
+        """Queues a save for this rank's share of the segments. The save starts after the device's `start_events`.
 
-        The future is done when the pages are copied to staging memory, before they are stored. Its result is whether all of them
-        were copied. Otherwise SGLang offers the pages again at their next use.
+        The future is done when the pages are copied to staging memory, before they are stored. Its result is whether all
+        pages were copied. Otherwise SGLang offers the pages again at their next use.
         """
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         return self._thread.submit(self._save, transfer, part, client, start_events, deadline)
 
     def close(self) -> None:
-        """Ends the thread after the queued saves."""
+        """Stops the thread after the queued saves."""
         self._thread.shutdown()
 
     def _save(
         self, transfer: SegmentTransfer, part: WorkerPart, client: Client, start_events: Sequence[torch.Event], deadline: float
     ) -> bool:
-        """Copies the segments of a transfer to staging memory, from which the saver stores them. Runs on this object's thread.
+        """Copies a transfer's segments to staging memory, from which the saver stores them. Runs on this object's thread.
 
-        While the staging memory is full, this retries until `deadline`, a time of `time.monotonic`. Returns whether all segments
-        were copied. The device no longer reads their pages by then.
+        While the staging memory is full, this retries until `deadline`, a `time.monotonic` value. Returns whether all
+        segments were copied. The device no longer reads their pages by then.
         """
         # Until these device events have passed, the device may still compute the pages, and copy their numbers to the host.
         for event in start_events:
@@ -83,7 +83,7 @@ class RankSaves:
                 self._saver.skips.record_save(is_skipped=bool(skipped))
                 return not skipped
 
-            # The staging memory is full. The next attempt begins with the first segment that did not fit.
+            # The staging memory is full. The next attempt starts with the first segment that did not fit.
             (first_skipped,) = skipped.values()
             transfer = transfer.cut(first_skipped - transfer.depth, len(transfer.keys))
             time.sleep(POLL_SECONDS)
@@ -97,7 +97,7 @@ def completed_save(*, is_saved: bool) -> Future[bool]:
 
 
 def use_own_stream(device: torch.device) -> None:
-    """Gives the calling thread a device and a stream, so that its work does not wait behind that of the engine."""
+    """Gives the calling thread a device and a stream, so that its work does not wait behind the engine's work."""
     if device.type != "cpu":
         torch.accelerator.set_device_index(device.index)
         torch.accelerator.set_stream(torch.Stream(device))

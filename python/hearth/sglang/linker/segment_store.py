@@ -1,6 +1,6 @@
-"""The segments of one rank in Hearth: their keys, their layout, and the threads that transfer them (docs/internals/adapters.md).
+"""One rank's segments in Hearth: their keys, their layout, and the threads that transfer them (docs/internals/adapters.md).
 
-A segment has a fixed number of SGLang's pages under the hash of the last one, and one part for each rank with distinct pages.
+A segment holds a fixed number of SGLang pages under the last page's hash, and has one part for each rank with distinct pages.
 """
 
 from collections.abc import Callable
@@ -56,7 +56,8 @@ class SegmentStore:
         problems: ProblemReporter,
         resources: ExitStack,
     ) -> None:
-        """Opens the transport, and allocates the staging memory. Closing `resources` ends all threads and connections.
+        """Opens the transport, and allocates the staging memory. Closing `resources` stops all threads and closes the
+        connections.
 
         Raises:
             ConfigError: A page is too large, or the staging memory is too small.
@@ -98,10 +99,10 @@ class SegmentStore:
         return self._transfers.save_client.is_unavailable
 
     def lookup(self, request_id: str, hashes: list[str], tokens_before: int) -> Future[list[int]] | None:
-        """Starts to look up the segments that end in the pages `hashes`, which follow `tokens_before` tokens of a prompt.
+        """Starts looking up the segments that end in the pages `hashes`, which follow `tokens_before` prompt tokens.
 
-        The future's result lists every number of these pages that this rank can load: one for each stored segment before the
-        first missing one. Returns `None` if no segment ends in these pages, or while the weights are being updated.
+        The future's result lists every page count that this rank can load: one for each stored segment before the first
+        missing one. Returns `None` if no segment ends in these pages, or while the weights are being updated.
         """
         pages_before = tokens_before // self._pool.page_tokens
         ends = self._segment_ends(pages_before, len(hashes))
@@ -116,23 +117,22 @@ class SegmentStore:
         client = self._for_own_part(self._transfers.load_client)
         timeout_ms = self._settings.lookup_timeout_ms
         jobs = [client.submit_lookup(keys[batch], deadline_ms=timeout_ms) for batch in key_batches(len(keys))]
-        # The request does not wait for a slow lookup, and may end before it.
+        # The request does not wait for a slow lookup, and may finish before it.
         record_causes(request_id, [("late_or_failed", PROMPT_END)])
         # All lookups have the same timeout, so one thread can wait for them in their order.
         return self._lookups.submit(self._stored_ends, request_id, jobs, ends, pages_before)
 
     def load(self, hashes: list[str], slots: torch.Tensor, record_events: RecordEvents) -> Future[bool] | None:
-        """Starts to load the pages `hashes`, the last of which ends a segment. Returns `None` while the weights are being
+        """Starts loading the pages `hashes`, the last of which ends a segment. Returns `None` while the weights are being
         updated.
 
-        `slots` are the positions of the pages' tokens in the device's pool. The future's result is whether all pages have
-        arrived.
+        `slots` are the pages' token positions in the device pool. The future's result is whether all pages have arrived.
         """
         if not self._may_transfer():
             return None
 
-        # The load ends with a segment, but may begin within one, whose first pages the engine already has. These get the number
-        # 0, which no load writes.
+        # The load ends with a segment, but may start within one, whose first pages the engine already has. These get the
+        # number 0, which no load writes.
         skipped_pages = -len(hashes) % self._segment_pages
         keys = _segment_keys(hashes, self._segment_ends(skipped_pages, len(hashes)))
         pages = torch.nn.functional.pad(self._pages_of(slots), (skipped_pages, 0))
@@ -144,11 +144,11 @@ class SegmentStore:
         return self._loads.submit(transfer, client, record_events())
 
     def save(self, hashes: list[str], prompt_slots: torch.Tensor, record_events: RecordEvents) -> Future[bool]:
-        """Starts to save this rank's share of the segments that end in the pages `hashes`.
+        """Starts saving this rank's share of the segments that end in the pages `hashes`.
 
-        `prompt_slots` are the positions in the device's pool of all tokens from the start of the prompt to the end of these
-        pages. The future's result is whether the segments were copied to staging memory. It is false at once while the pages may
-        depend on earlier weights.
+        `prompt_slots` are the device pool positions for all prompt tokens up to the end of these pages. The future's result
+        is whether the segments were copied to staging memory. It is immediately false while the pages may depend on earlier
+        weights.
         """
         if not self._may_transfer(is_save=True):
             return completed_save(is_saved=False)
@@ -158,14 +158,14 @@ class SegmentStore:
         depth = pages_before // self._segment_pages
         part = self._pool.part
         if self._identity.problem:
-            # Each rank then has its own random id for the weights, and cannot load what another rank has stored. So each writes
-            # all segments, instead of taking turns.
+            # Each rank then has its own random id for the weights, and cannot load what another rank has stored. So each
+            # writes all segments, instead of writing round-robin.
             part = WorkerPart(part.index)
         # No segment ends in these pages, or other ranks write them all. Success keeps SGLang from offering the pages again.
         if not part.own_positions(depth, len(keys)):
             return completed_save(is_saved=True)
 
-        # The first segment may begin in earlier nodes of the tree.
+        # The first segment may start in earlier tree nodes.
         segment_tokens = self._segment_pages * self._pool.page_tokens
         first_token = depth * segment_tokens
         end_token = first_token + len(keys) * segment_tokens
@@ -190,7 +190,7 @@ class SegmentStore:
         transport.register([(cache, self._segment_pages)], self._pool.page_count)
 
         self._transfers = WorkerTransfers(transport, {SEGMENT_CACHE: cache}, sizes, settings)
-        # The end of the engine waits only briefly for puts that are still running.
+        # Engine shutdown waits only briefly for puts that are still running.
         resources.callback(self._transfers.close, WAIT_SECONDS_MAX)
         self._loads = RankLoads(self._transfers.loader)
         lost_saves = LostSaves(self._problems.set_problem)
@@ -198,9 +198,9 @@ class SegmentStore:
         resources.callback(self._saves.close)
 
     def _stored_ends(self, request_id: str, jobs: list[Job], ends: range, pages_before: int) -> list[int]:
-        """Waits for the lookups of consecutive segments, and returns the `ends` of the segments before the first missing one.
+        """Waits for consecutive segment lookups, and returns the `ends` of the segments before the first missing one.
 
-        This runs on the thread for lookups.
+        This runs on the lookup thread.
         """
         stored_count = 0
         has_failed = False
@@ -217,7 +217,7 @@ class SegmentStore:
         return stored_ends
 
     def _segment_ends(self, pages_before: int, page_count: int) -> range:
-        """Returns where segments end within `page_count` pages that follow `pages_before` pages of a prompt.
+        """Returns where segments end within `page_count` pages that follow `pages_before` prompt pages.
 
         Each end counts pages from the first of the `page_count` pages. With 4 pages in a segment, 6 pages before and 7 pages, the
         ends are 2 and 6.
@@ -226,7 +226,7 @@ class SegmentStore:
         return range(first_end, page_count + 1, self._segment_pages)
 
     def _pages_of(self, slots: torch.Tensor) -> torch.Tensor:
-        """Returns the numbers of pages from the positions of all their tokens in the device's pool."""
+        """Converts token positions in the device pool to page numbers."""
         first_slots = slots[:: self._pool.page_tokens]
         return first_slots // self._pool.page_tokens
 
@@ -245,7 +245,7 @@ class SegmentStore:
         return SegmentTransfer(name, keys, [on_host], self._segment_pages, depth)
 
     def _for_own_part(self, client: AdapterClient) -> AdapterClient:
-        """Returns a client for this rank's part of the segments of the current weights."""
+        """Returns a client for this rank's segment part under the current weights."""
         return client.with_layout(self._layout).with_parts(self._pool.part_count, self._pool.part.index)
 
     def _may_transfer(self, *, is_save: bool = False) -> bool:
@@ -285,5 +285,5 @@ class SegmentStore:
 
 
 def _segment_keys(hashes: list[str], ends: range) -> list[bytes]:
-    """Returns the keys of the segments that end after each number of pages in `ends`. A key is the hash of the last page."""
+    """Returns the keys of the segments that end after each page count in `ends`. A key is the last page's hash."""
     return [key_of(hashes[end - 1]) for end in ends]

@@ -1,7 +1,7 @@
-"""The reports of an SGLang engine to the cluster: its layout, its load, its KV events, and the sources of its prompt tokens.
+"""An SGLang engine's reports to the cluster: its layout, utilization, KV events and prompt token sources.
 
-SGLang passes neither the length of a prompt nor its hits in other tiers to a storage backend. This module therefore observes
-the requests that the scheduler finishes.
+SGLang passes neither a prompt's length nor its hits in other tiers to a storage backend. This module therefore observes the
+requests that the scheduler finishes.
 """
 
 import logging
@@ -31,14 +31,13 @@ from .events import forward_events
 log = logging.getLogger("hearth")
 
 PROMPT_END = sys.maxsize
-"""The end of a cause that applies to all remaining tokens of a prompt."""
+"""The end position for a cause that applies to all remaining prompt tokens."""
 REQUESTS_MAX = 16_384
-"""Limit of the requests whose causes are kept, which exceeds the queue of a busy engine. Not every request is counted."""
+"""Maximum requests whose causes are kept, which exceeds a busy engine's queue length. Not every request is counted."""
 HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
-"""The beginning of the ids of SGLang's health checks. They are not counted, because they would lower an idle engine's hit
-rate."""
+"""The request id prefix for SGLang's health checks. They are not counted, because they would lower an idle engine's hit rate."""
 LOAD_SECONDS_MAX = 2
-"""Age up to which a load is reported. During a longer step, it would lack the requests that have arrived meanwhile."""
+"""Maximum age at which utilization is reported. During a longer step, it would omit the requests that have arrived meanwhile."""
 
 _reporters: "WeakKeyDictionary[EngineReporter, Guard]" = WeakKeyDictionary()
 _causes: dict[str, CauseEnds] = {}
@@ -46,9 +45,9 @@ _causes_lock = Lock()
 
 
 def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard) -> EngineReporter:
-    """Starts the thread that periodically reports this engine's layout, load and token counts to its node.
+    """Starts the thread that periodically reports this engine's layout, utilization and token counts to its node.
 
-    This also makes SGLang's scheduler count the tokens of finished requests. `guard` is that of the adapter.
+    This also makes SGLang's scheduler count the tokens of finished requests. `guard` is the adapter's guard.
     """
     engine = identify_engine(settings)
     server_args = get_context().resolved_server_args_dict()
@@ -76,7 +75,7 @@ def start_reports(client: AdapterClient, settings: EngineSettings, guard: Guard)
 
 
 def record_causes(request_id: str, causes: CauseEnds) -> None:
-    """Replaces the causes under which the computed tokens of a request are counted at its end. Thread-safe.
+    """Replaces the causes under which a request's computed tokens are counted when it finishes. Thread-safe.
 
     The linker counts positions from the start of the prompt. HiCache's backend counts them from the start of its lookup, whose
     position SGLang does not pass to it.
@@ -116,12 +115,12 @@ def _count_prompt(request: Any) -> None:
     """Adds the prompt tokens of a finished request to the reports, by their source."""
     with _causes_lock:
         causes = _causes.pop(request.rid, ())
-    # A request without output has ended before its prompt was computed.
+    # A request without output finished before its prompt was computed.
     if not request.output_ids or request.rid.startswith(HEALTH_CHECK_PREFIX):
         return
 
     loaded_tokens = request.cached_tokens_storage
-    # SGLang's figure of cached tokens includes the loaded ones.
+    # SGLang's cached token count includes the loaded tokens.
     reused_tokens = max(loaded_tokens, request.cached_tokens)
     computed_tokens = max(0, len(request.origin_input_ids) - reused_tokens)
     lookup_start = request.storage_prefetch_last_match_len or 0
@@ -140,14 +139,14 @@ def _count_prompt(request: Any) -> None:
 
 @dataclass
 class LatestUtilization:
-    """The load that the scheduler has last computed for `/v1/loads`. No other thread may read its queues."""
+    """The utilization that the scheduler has last computed for `/v1/loads`. No other thread may read its queues."""
 
     block_tokens: int
     load: EngineUtilization | None = None
     recorded_at: float = 0
 
     def record(self, snapshot: Any) -> None:
-        """Records a `LoadSnapshot` of SGLang."""
+        """Records an SGLang `LoadSnapshot`."""
         waiting_tokens = snapshot.num_waiting_uncached_tokens
         # A prompt that is computed in several steps counts only with its tokens.
         waiting_requests = max(snapshot.num_waiting_reqs, 1 if waiting_tokens > 0 else 0)
@@ -156,18 +155,18 @@ class LatestUtilization:
         self.recorded_at = time.monotonic()
 
     def read(self) -> EngineUtilization | None:
-        """Returns the load, unless it is too old."""
+        """Returns the utilization, unless it is too old."""
         return self.load if time.monotonic() - self.recorded_at <= LOAD_SECONDS_MAX else None
 
 
 def event_block_tokens(server_args: Mapping[str, Any]) -> int:
-    """Returns the tokens in a block of the KV events. With context parallelism, it spans the pages of several GPUs."""
+    """Returns the token count per KV event block. With context parallelism, a block spans pages on several GPUs."""
     return int((server_args["page_size"] or 1) * server_args["dcp_size"])
 
 
 @cache
 def observe_load(block_tokens: int) -> LatestUtilization:
-    """Returns an object that has the scheduler's load from now on."""
+    """Returns an object that tracks the scheduler's utilization from now on."""
     latest = LatestUtilization(block_tokens)
 
     def get_and_record(get_loads: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -185,7 +184,7 @@ def observe_load(block_tokens: int) -> LatestUtilization:
 
 @cache
 def export_engine_id(engine_id: str, dp_rank: int) -> None:
-    """Adds the id of this rank to `/server_info`, by which a gateway finds its reports."""
+    """Adds this rank's id to `/server_info`. A gateway uses the id to find the rank's reports."""
 
     def get_state_with_id(get_state: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         output = get_state(*args, **kwargs)

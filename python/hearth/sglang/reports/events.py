@@ -1,4 +1,4 @@
-"""The KV events of SGLang's scheduler: their way to the router, and to Dynamo's worker.
+"""KV event forwarding from SGLang's scheduler to the router and to a Dynamo worker.
 
 SGLang's names are imported within guards, because an engine that cannot forward its events still shares pages.
 """
@@ -103,7 +103,7 @@ def _names_hearth(*configs: object) -> bool:
 
 
 def forward_events(reporter: EngineReporter, block_tokens: int) -> None:
-    """Passes the KV events of this scheduler to `reporter`. A publisher in the engine's configuration receives them too."""
+    """Passes this scheduler's KV events to `reporter`. A publisher in the engine's configuration receives them too."""
     with EVENTS_GUARD:
         from sglang.srt.managers.scheduler_components.kv_events_publisher import SchedulerKvEventsPublisher
 
@@ -127,7 +127,7 @@ def _forward(batch: Any) -> None:
 
 
 def connect_dynamo_to_loopback() -> None:
-    """Makes a worker of Dynamo in this process subscribe to KV events that SGLang publishes on 127.0.0.1.
+    """Makes a Dynamo worker in this process subscribe to KV events that SGLang publishes on 127.0.0.1.
 
     For any endpoint without a wildcard, Dynamo 1.6 connects to the outer address of its host instead.
     """

@@ -1,1 +1,1 @@
-"""The weights of a running SGLang: the requests that change them, and the checksums of their parameters."""
+"""A running SGLang engine's weights: the requests that change them, and their parameter checksums."""

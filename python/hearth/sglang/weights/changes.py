@@ -1,8 +1,8 @@
 """Detection of replaced weights, which SGLang does not report to storage backends (INV-SAME).
 
-The backend runs in the process of SGLang's scheduler, which receives every request through one dispatcher. This module
-observes that dispatcher and the flushes of a pool. A request counts as a change unless it is known to be none. A program
-may also write to the tensors directly. The checksums of the parameters show that before the first step after a flush or a pause.
+The backend runs in SGLang's scheduler process, which receives every request through one dispatcher. This module observes that
+dispatcher and a pool's flushes. A request counts as a change unless it is known to be harmless. An application may also write
+to the tensors directly. The parameter checksums reveal that before the first step after a flush or a pause.
 """
 
 import logging
@@ -46,8 +46,9 @@ PASSIVE_REQUESTS = frozenset(
     SendWeightsToRemoteInstanceReqInput SetInternalStateReq ShutdownReq SlowDownReqInput UnloadLoRAAdapterReqInput
     GetHiCacheL3LayoutReq UpdateCacheLinkerReqInput""".split()
 )
-"""Requests that neither change weights nor compute pages. A LoRA adapter that is loaded at run time gets a new random
-id, which is part of the hashes of its pages."""
+"""Requests that neither change weights nor compute pages. A LoRA adapter that is loaded at run time gets a new random id,
+which is part of its page hashes.
+"""
 MESSAGE_FIELDS = {
     "BatchTokenizedGenerateReqInput": ("batch",),
     "BeginWeightUpdateReqInput": (),
@@ -87,7 +88,7 @@ FILE_ARGUMENTS = (
     "speculative_draft_model_path",
     "uno_lora_path",
 )
-"""The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
+"""Server arguments that hold paths to additional weights. The layout contains the file digests instead of the paths."""
 OLD_PAGES = EngineProblem(
     "sharing", "SGLang's cache may have pages of earlier weights or from before a purge, so none is stored", "call /flush_cache"
 )
@@ -106,13 +107,13 @@ _observers: "WeakSet[WeightChanges]" = WeakSet()
 
 
 class WeightChanges:
-    """Observes one scheduler, and records the changes of its weights and its caches in `identity`."""
+    """Observes one scheduler, and records its weight and cache changes in `identity`."""
 
     def __init__(self, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> None:
-        """Identifies the weights with which SGLang has started, and begins to observe the requests to its scheduler.
+        """Identifies the weights with which SGLang has started, and starts observing the requests to its scheduler.
 
-        `pool` is the host pool of the storage backend, or the allocator of the device's pool for the linker. SGLang calls the
-        pool's `clear` whenever it flushes its caches. That method is wrapped here, to notice when no old pages remain.
+        `pool` is the storage backend's host pool, or the device pool allocator for the linker. SGLang calls the pool's
+        `clear` whenever it flushes its caches. That method is wrapped here, to notice when no old pages remain.
         """
         # Imported late, because the scheduler's module imports the cache.
         from sglang.srt.managers.scheduler import Scheduler, TypeBasedDispatcher
@@ -176,9 +177,9 @@ class WeightChanges:
 
     @classmethod
     def for_pool(cls, pool: Any, settings: EngineSettings, problems: ProblemReporter) -> Self:
-        """Returns the `WeightChanges` of a pool, which the first call creates. It reports to `problems` from now on.
+        """Returns a pool's `WeightChanges`, which the first call creates. It reports to `problems` from now on.
 
-        It is kept as an attribute of the pool, so that it continues to observe while SGLang has detached the backend.
+        It is kept as a pool attribute, so that it keeps observing while SGLang has detached the backend.
         """
         if not hasattr(pool, "hearth_weight_changes"):
             pool.hearth_weight_changes = cls(pool, settings, problems)
@@ -191,8 +192,8 @@ class WeightChanges:
     def may_transfer(self, *, is_save: bool = False) -> bool:
         """Refreshes the identity, and returns whether pages may be loaded now, or saved if `is_save`. Thread-safe.
 
-        They may not until the identity is known, and during an update. They may not be saved either while the caches may have
-        stale pages, because SGLang computes new pages from those, nor while they may have NaN.
+        No transfer is allowed until the identity is known, or during an update. Saves are also blocked while the caches may
+        have stale pages, because SGLang computes new pages from those, and while they may have NaN.
         """
         with self._lock:
             # A save shows that the caches have pages, even if no observed request has computed them.
@@ -204,7 +205,7 @@ class WeightChanges:
             if not self._are_checksums_known(is_save=is_save) or self.identity.refresh() is None:
                 return False
             problem = OLD_PAGES if self._cache.stale.has_blocks else None
-            # Every rank reports this, because each learns of a purge by itself, possibly on the other side of a flush.
+            # Every rank reports this, because each learns about a purge independently, possibly on the other side of a flush.
             self._problems.set_problem("own cache", problem)
             if not is_save:
                 return True
@@ -223,7 +224,7 @@ class WeightChanges:
             return problem is None
 
     def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
-        """Calls `handle`, SGLang's handler of a request, and returns its reply. Records how the request affects weights and
+        """Calls `handle`, SGLang's request handler, and returns its reply. Records how the request affects weights and
         caches.
 
         This runs on the scheduler's thread for every message to the scheduler, including control messages.
@@ -237,7 +238,8 @@ class WeightChanges:
         has_succeeded = False
         try:
             reply = handle()
-            # Some replies lack this field, such as that to a new version. Their requests fail only by raising an error.
+            # Some replies do not have this field, such as the reply to a version update. Their requests fail only by raising
+            # an error.
             has_succeeded = getattr(reply, "success", True)
         finally:
             # A failed update counts as a change too, because it may have replaced some tensors.
@@ -351,10 +353,10 @@ class WeightChanges:
         return self._checksums.allows_loads
 
     def _separate_extra_keys(self, request: Any) -> None:
-        """Keeps the requests in a message that have no LoRA adapter from using the keys of one.
+        """Prevents a message's requests without a LoRA adapter from using an adapter's keys.
 
-        SGLang appends an adapter's id to the caller's `extra_key` without a separator, and the ids of `--lora-paths` are equal on
-        all engines. A caller could otherwise store pages of the base model for an adapter.
+        SGLang appends an adapter's id to the caller's `extra_key` without a separator, and the `--lora-paths` ids are
+        identical on all engines. A caller could otherwise store base model pages under an adapter's keys.
         """
         kind = type(request).__name__
         if kind == "BatchTokenizedGenerateReqInput":
@@ -387,11 +389,11 @@ class WeightChanges:
         return kind in self._settings.harmless
 
     def _end_update(self, kind: str, request: Any, began_ns: int, *, has_succeeded: bool) -> None:
-        """Records what is known about the weights after a request of the class `kind` that may have changed them.
+        """Records what is known about the weights after a request of class `kind` that may have changed them.
 
-        Weights that were read from disk since `began_ns` are identified by their files now. Any other change, and the request's
-        weight version, stay pending until `may_transfer` is next called. A *session* is an update that consists of several
-        requests, between SGLang's requests to begin and to end it.
+        Weights that were read from disk since `began_ns` are identified by their files now. Any other change, and the
+        request's weight version, stay pending until `may_transfer` is next called. A *session* is an update that consists of
+        several requests, between SGLang's session start and end requests.
         """
         # Updates have the first field, and `UpdateWeightVersionReqInput` has the second.
         version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
@@ -399,8 +401,8 @@ class WeightChanges:
         if is_checkpoint:
             record_reload(None)
             # The files are digested without the lock, so that the backend's threads do not wait for that. This is safe,
-            # because they do not use the id during an update. An earlier update is applied first, because the id of a checkpoint
-            # without some tensors depends on the former id.
+            # because they do not use the id during an update. An earlier update is applied first, because a partial
+            # checkpoint's id depends on the previous id.
             self._apply_pending_update()
             self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
 
@@ -456,7 +458,7 @@ class WeightChanges:
 
 
 def _further_paths() -> dict[str, str]:
-    """Returns the paths of the further weights that the server's arguments name, by the names of their traits."""
+    """Returns the paths to the additional weights named in the server arguments, by trait name."""
     arguments = get_context().resolved_server_args_dict()
     paths = {name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}
     # For these adapters, SGLang's hashes distinguish only the name and the path.
@@ -486,7 +488,7 @@ def _identify_model() -> Checkpoint:
 def _identify_update(request: Any, began_ns: int) -> Checkpoint:
     """Returns the identity of the checkpoint that an update from disk has read since `began_ns`."""
     model = get_model()
-    # The format selects among the files of a folder.
+    # The format selects among the files in a directory.
     if request.load_format not in (None, model.load_format) or request.manifest:
         raise UnknownWeightsError("the request has its own load format or a manifest")
     return identify_checkpoint(request.model_path, model.revision, read_since_ns=began_ns)

@@ -1,8 +1,8 @@
-"""The checksums of the parameters of an engine, which each of its ranks needs because each has a scheduler and an identity.
+"""An engine's parameter checksums. Every rank needs them, because each has its own scheduler and identity.
 
-A page depends on the parameters of all ranks, and the ranks must derive the same id. They use no collective operation for that,
-which would hang the engine if a rank were missing. Each writes its checksums to the key-value store of PyTorch's process group,
-and polls for those of the others.
+A page depends on all ranks' parameters, and the ranks must derive the same id. They do not use a collective operation, which
+would hang the engine if a rank were missing. Instead, each rank writes its checksums to the PyTorch process group's key-value
+store, and polls for the other ranks' checksums.
 """
 
 import json
@@ -31,7 +31,7 @@ class RankReport(NamedTuple):
 
 
 class ReportBoard:
-    """The latest report of each rank. No method waits for another rank."""
+    """Each rank's latest report. No method waits for another rank."""
 
     def __init__(self, store: Any, rank: int, rank_count: int) -> None:
         """`store` is a `torch.distributed.Store` that all ranks share."""
@@ -50,11 +50,11 @@ class ReportBoard:
         return ReportBoard(store, distributed.get_rank(), distributed.get_world_size())
 
     def write(self, report: RankReport) -> None:
-        """Replaces the report of this rank."""
+        """Replaces this rank's report."""
         self._store.set(self._keys[self._rank], json.dumps(report))
 
     def read(self, generation: int) -> list[RankReport] | None:
-        """Returns the reports of all ranks; `None` unless all are of this generation."""
+        """Returns all ranks' reports; `None` unless all belong to this generation."""
         # A read of a missing key would wait for it.
         if not self._store.check(self._keys):
             return None
@@ -69,7 +69,7 @@ class ReportBoard:
 
 
 class EngineChecksums:
-    """The state of one rank in the comparison of checksums. The caller holds the lock of the identity."""
+    """One rank's state in the checksum comparison. The caller holds the identity lock."""
 
     def __init__(self, scheduler: Any, board: ReportBoard, *, is_running: bool) -> None:
         """Computes and reports the first checksums, unless the engine `is_running` and may have released its weights."""
@@ -88,7 +88,7 @@ class EngineChecksums:
 
     @property
     def allows_loads(self) -> bool:
-        """Whether pages may be loaded. That need not wait for the other ranks, because a page must arrive on all of them."""
+        """Whether pages may be loaded. Loads need not wait for the other ranks, because a page must arrive on all ranks."""
         if self.is_complete:
             return True
         if self._needs_checksums or self._current is None:
@@ -103,12 +103,12 @@ class EngineChecksums:
             self._report()
 
     def invalidate(self) -> None:
-        """Records that the parameters of this rank may have changed."""
+        """Records that this rank's parameters may have changed."""
         self._needs_checksums = True
         self.is_complete = False
 
     def record_checkpoint(self) -> None:
-        """Computes the checksums of files that were just loaded. Later ones could include what a trainer writes meanwhile."""
+        """Computes checksums right after weights were loaded from files. Later checksums could include a trainer's writes."""
         is_asleep = "weights" in self._scheduler.weight_updater.offload_tags
         self._loaded = None if is_asleep else self._try_compute()
         self._accepted = self._loaded
@@ -124,7 +124,7 @@ class EngineChecksums:
             self._report()
 
     def poll(self) -> tuple[Checksums | None, Checksums | None] | None:
-        """Returns the current and the loaded checksums of the engine once, as soon as all ranks have reported them."""
+        """Returns the engine's current and loaded checksums once, as soon as all ranks have reported them."""
         if self.is_complete or self._needs_checksums:
             return None
         reports = self._board.read(self._generation)
@@ -139,7 +139,7 @@ class EngineChecksums:
         self._board.write(RankReport(self._generation, self._current, self._loaded))
 
     def _try_compute(self) -> RankChecksums | None:
-        """Returns the result of `_compute`; `None` after an error, which must not end a running engine."""
+        """Returns the result of `_compute`; `None` after an error, which must not terminate a running engine."""
         try:
             return self._compute()
         except Exception as error:

@@ -1,4 +1,4 @@
-"""Which groups of layers are stored in segments and which in snapshots, and how a worker divides them."""
+"""Which layer groups are stored in segments and which in snapshots, and how a worker divides them."""
 
 from collections.abc import Mapping, Sequence
 from math import inf
@@ -26,15 +26,15 @@ from ..internals.configuration import dropped_blocks
 from .geometry import CacheShape, LayerGroups
 
 WINDOW_TOKENS_MAX = 8_192
-"""Longer windows are stored in segments, because a snapshot in each turn would have more bytes than the turn."""
+"""Longer windows are stored in segments, because a snapshot in each conversation turn would be larger than the turn itself."""
 
 
 def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
-    """Decides for each of vLLM's groups of layers whether it is stored in segments or in snapshots.
+    """Decides for each vLLM layer group whether it is stored in segments or in snapshots.
 
     Raises:
         UnsupportedError: The model has no attention.
-        InterfaceError: A kind of cache is unknown.
+        InterfaceError: A cache type is unknown.
     """
     tokens: dict[int, int] = {}
     states: list[int] = []
@@ -55,7 +55,7 @@ def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
     windows: dict[int, Window] = {}
     for group, window in attention.items():
         # The groups with the longest reach form the segments, even if they have a window. A long window stays in segments
-        # too, because each turn of a conversation would store all of it again in a snapshot (docs/internals/snapshots.md).
+        # too, because each conversation turn would store all of it again in a snapshot (docs/internals/snapshots.md).
         if window and window.tokens < longest_tokens and window.tokens <= WINDOW_TOKENS_MAX:
             windows[group] = window
         else:
@@ -65,7 +65,7 @@ def layer_groups_of(config: VllmConfig, cache: KVCacheConfig) -> LayerGroups:
 
 
 def shape_of(config: VllmConfig, cache: KVCacheConfig) -> CacheShape:
-    """Returns what the scheduler part needs to know about vLLM's cache. Raises the errors of `layer_groups_of`."""
+    """Returns what the scheduler part needs to know about vLLM's cache. Raises the same errors as `layer_groups_of`."""
     groups = layer_groups_of(config, cache)
     tokens_per_match = match_tokens(cache) or groups.block_tokens
     stops_at_pages = tokens_per_match == groups.block_tokens or stops_at_pages_after_partial_hits()
@@ -81,10 +81,10 @@ def shape_of(config: VllmConfig, cache: KVCacheConfig) -> CacheShape:
 
 
 def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]) -> dict[CacheId, CachePages]:
-    """Divides the layers of a worker into the sets that are each stored as one part of a segment or a snapshot.
+    """Divides a worker's layers into the sets that are each stored as one segment or snapshot part.
 
-    `tensors` are the caches of each group's layers. *Shape* of each: pages, and the content of a page. With pipeline parallelism,
-    a worker may have no layers of some groups.
+    `tensors` are each group's layer caches. *Shape* of each: (pages, page content). With pipeline parallelism, a worker may
+    have no layers in some groups.
     """
     caches = {}
     pages_per_block = [groups.pages_per_block(group) for group in groups.in_segments]
@@ -95,15 +95,15 @@ def divide_layers(groups: LayerGroups, tensors: Mapping[int, list[torch.Tensor]]
     for group in [*groups.states, *groups.windows]:
         pieces = _divide([tensors[group]], [groups.snapshot_pages_max(group)])
         for number, piece in enumerate(pieces):
-            # The number of pages differs between snapshots, so each page is a block of this cache.
+            # The page count differs between snapshots, so each page is one block in this cache.
             caches[CacheId(group, number)] = CachePages(piece, pages_per_block=[1])
     return caches
 
 
 def _divide(groups: Sequence[list[torch.Tensor]], page_counts: list[int]) -> list[list[list[torch.Tensor]]]:
-    """Divides the layers of some groups into pieces. Returns the layers by piece, and then by group.
+    """Divides the groups' layers into pieces. Returns the layers by piece, and then by group.
 
-    A piece is stored as one part, with `page_counts[i]` pages of each of its layers in group `i`. That part has at most
+    A piece is stored as one part, with `page_counts[i]` pages from each of its layers in group `i`. That part has at most
     `SEGMENT_BYTES_MAX`, unless a single layer is larger.
     """
     pieces: list[list[list[torch.Tensor]]] = []

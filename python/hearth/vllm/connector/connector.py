@@ -1,4 +1,4 @@
-"""The class `HearthConnector`, of which vLLM creates one instance in the scheduler and one in each worker."""
+"""The `HearthConnector` class. vLLM creates one instance in the scheduler and one in each worker."""
 
 import sys
 from contextlib import suppress
@@ -57,20 +57,19 @@ SAVES_DROPPED = EngineProblem(
 
 
 class HearthConnector(KVConnectorBase_V1, SupportsHMA):
-    """Loads blocks of prompts from the cluster, and saves the blocks that this engine computes.
+    """Loads prompt blocks from the cluster, and saves the blocks that this engine computes.
 
     Blocks are stored in segments of about 256 tokens, and each distinct shard once. Requests wait for their blocks while
-    others run, and the loads do not depend on the engine's steps. If a block does not arrive in time, it and all later
-    ones are computed, which requires `"kv_load_failure_policy": "recompute"`. Blocks are copied before they are saved, so
-    that their pages can be reused at once. The copies are made after a step and not per layer, so that CUDA graphs of
-    the whole model work.
+    others run, and the loads do not depend on the engine's steps. If a block does not arrive in time, it and all later ones
+    are computed, which requires `"kv_load_failure_policy": "recompute"`. Blocks are copied before they are saved, so that
+    their pages can be reused immediately. The copies are made after a step and not per layer, so that full CUDA graphs work.
 
     With the `kv_role` `kv_consumer`, the engine only loads blocks. The connector can be one of several in a
     `MultiConnector`, in any position.
 
-    If vLLM lacks something that the connector needs, or has an unsupported kind of cache, the engine serves without the store
-    and reports why. A worker that fails at its start does not register, and the scheduler plans no transfer until all workers
-    have registered. After an error in a running worker, its loads count as failed, and the scheduler part ends too.
+    If vLLM is missing something that the connector needs, or has an unsupported cache type, the engine serves without the
+    store and reports why. A worker that fails at startup does not register, and the scheduler plans no transfer until all
+    workers have registered. After an error in a running worker, its loads count as failed, and the scheduler part stops too.
 
     Raises:
         ConfigError: The settings are invalid.
@@ -92,7 +91,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         # The requests that wait for pages, into which another connector fetches their prompts from a prefill engine.
         self._remote_requests: set[Request] = set()
         self._plan = TransferPlan(loads=[], saves=[])
-        # In a worker: the requests whose loads have begun, and those whose loads are to be reported as failed.
+        # In a worker: the requests whose loads have started, and those whose loads are to be reported as failed.
         self._running_loads: set[str] = set()
         self._failed_loads: set[str] = set()
         with self._guard:
@@ -143,7 +142,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     @property
     def requires_kv_delivery(self) -> bool:
-        """False, so that vLLM need not recompute a preempted request for the sake of its saves.
+        """False, so that vLLM need not recompute a preempted request just to save its blocks.
 
         A lost save is only a later miss.
         """
@@ -153,17 +152,18 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def supports_divergent_local_hybrid_hits(self) -> bool:
         """Whether vLLM may reuse cached attention for which it has no state, because the state arrives with a load.
 
-        A decode engine then fetches only the new tokens of a conversation. vLLM asks before each lookup in its cache, and a
-        `MultiConnector` agrees only if all members do. Hearth cannot continue such a hit, so it loads nothing for a model with
-        states while this is true: always on a decode engine, and on other engines while a request waits for a remote prompt.
+        A decode engine then fetches only a conversation's new tokens. vLLM asks before each lookup in its cache, and a
+        `MultiConnector` agrees only if all members do. Hearth cannot continue such a hit, so it loads nothing for a model
+        with states while this is true: always on a decode engine, and on other engines while a request waits for a remote
+        prompt.
         """
         return self._scheduler is None or self._scheduler.only_decodes or bool(self._remote_requests)
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """True, so that the end of a load travels with the output of the running step, and not with that of a later one.
+        """True, so that a load's completion is reported with the running step's output, not with a later step's.
 
-        vLLM then also calls `get_transfer_results` between steps. Older releases lack this hook.
+        vLLM then also calls `get_transfer_results` between steps. Older releases do not have this hook.
         """
         return True
 
@@ -171,12 +171,12 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def only_restores_canonical_kv(cls, kv_transfer_config: KVTransferConfig) -> bool:
         """True, because every loaded page is a copy of a whole page that vLLM has written with the same layout.
 
-        vLLM would otherwise turn off the fastest kernels of some models on AMD's GPUs. Older releases lack this hook.
+        vLLM would otherwise turn off some models' fastest kernels on AMD GPUs. Older releases do not have this hook.
         """
         return True
 
     def shutdown(self) -> None:
-        """Ends the transfers and the reports. vLLM calls this when the engine ends."""
+        """Stops transfers and reports. vLLM calls this at engine shutdown."""
         self._close_part()
         if self._control_calls:
             self._control_calls.close()
@@ -201,9 +201,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     # Methods in the scheduler.
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
-        """Keeps vLLM's allocator of pages, from which the scheduler part reads the pages to save.
+        """Keeps vLLM's page allocator, from which the scheduler part reads the pages to save.
 
-        vLLM calls this at its start.
+        vLLM calls this at startup.
         """
         super().bind_kv_cache_manager(kv_cache_manager)
         if self._scheduler:
@@ -219,10 +219,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                     self._scheduler.add(request)
 
     def may_load_async(self, request: "Request") -> bool:
-        """Returns whether a request may have a load. Older releases lack this hook.
+        """Returns whether a request may have a load. Older releases do not have this hook.
 
         With `--max-num-inflight-kv-loads`, vLLM then starts the load while its batch is full. Such requests have their own
-        queue, where one without a hit delays the loads of other connectors, and which `--cache-aware-admission-window` does not
+        queue, where one without a hit delays other connectors' loads, and which `--cache-aware-admission-window` does not
         reorder. The result is false in both cases.
         """
         if self._scheduler and not self._is_in_multi_connector:
@@ -231,11 +231,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
-        """Returns how many tokens of a request Hearth can load, and whether the load is asynchronous.
+        """Returns how many request tokens Hearth can load, and whether the load is asynchronous.
 
-        vLLM calls this whenever it tries to schedule a waiting request, of which its own cache has `num_computed_tokens`. If the
-        number is `None`, vLLM skips the request and asks again in a later step. If it is positive, vLLM allocates pages for these
-        tokens, and holds the request back until the workers report the end of the load.
+        vLLM calls this whenever it tries to schedule a waiting request, with `num_computed_tokens` already in its prefix
+        cache. If the count is `None`, vLLM skips the request and asks again in a later step. If it is positive, vLLM
+        allocates pages for these tokens, and holds the request back until the workers report that the load has finished.
         """
         if self._scheduler:
             with self._guard:
@@ -252,7 +252,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return 0, False
 
     def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
-        """Plans the load of `num_external_tokens` tokens, if there are any, into the pages `blocks`.
+        """Plans a load of `num_external_tokens` tokens, if any, into the pages in `blocks`.
 
         vLLM calls this after it has allocated pages for a waiting request. It calls it again, without external tokens, when the
         request starts after its load.
@@ -275,11 +275,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         if self._scheduler:
             with self._guard:
                 return self._scheduler.plan(scheduler_output)
-        # The scheduler part has failed. Only the workers can end the wait of these requests.
+        # The scheduler part has failed. Only the workers can unblock these requests.
         return TransferPlan(loads=[], saves=[], failed_loads=waiting_requests)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
-        """Passes the combined results of all workers to the scheduler part. vLLM calls this when the output of a step arrives."""
+        """Passes all workers' combined results to the scheduler part. vLLM calls this when a step's output arrives."""
         if self._scheduler:
             with self._guard:
                 self._scheduler.take_output(connector_output)
@@ -299,34 +299,34 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return True
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """The form of `request_finished_all_groups` for a single group of layers, which vLLM's older interface has."""
+        """The single-group variant of `request_finished_all_groups`, for vLLM's older interface."""
         return self.request_finished_all_groups(request, (block_ids,))
 
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        """Removes the state of a request. vLLM calls this once when the request has ended, before it frees the pages.
+        """Removes a request's state. vLLM calls this once when the request has finished, before it frees the pages.
 
-        The result is whether vLLM must keep the pages for a running save, and parameters to add to the request's answer.
+        The result is whether vLLM must keep the pages for a running save, and parameters to add to the response.
         """
         self._remote_requests.discard(request)
         if self._scheduler:
             with self._guard:
                 self._scheduler.forget(request)
-        # vLLM may free the pages at once, because saves use copies.
+        # vLLM may free the pages immediately, because saves use copies.
         return False, None
 
     # Methods in a worker.
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        """Prepares the worker's transfers. vLLM calls this at its start, with the allocated cache of each layer by name."""
+        """Prepares the worker's transfers. vLLM calls this at startup, with each layer's allocated cache by name."""
         if self._worker:
             with self._guard:
                 self._worker.register(kv_caches)
                 self._worker.report_problems(self._problems)
 
     def handle_preemptions(self, kv_connector_metadata: KVConnectorMetadata) -> None:
-        """Records that a step begins, because this is vLLM's first call to a worker's connector in each step.
+        """Records that a step starts, because this is vLLM's first call to a worker's connector in each step.
 
         vLLM provides the hook for saves that still read pages which the step will overwrite. Hearth's saves read copies.
         """
@@ -347,7 +347,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 self._worker.begin_step(self._plan)
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
-        """Does nothing. vLLM's hook for the start of loads comes after `bind_connector_metadata`, which has started them."""
+        """Does nothing. vLLM calls this hook after `bind_connector_metadata`, which has already started the loads."""
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing.
@@ -356,13 +356,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: "AttentionMetadata", **kwargs: Any) -> None:
-        """Does nothing, because `wait_for_save` saves all layers at once.
+        """Does nothing, because `wait_for_save` saves all layers together.
 
         vLLM calls this in each layer's attention. If it divides a step into microbatches, the layer is incomplete at that point.
         """
 
     def wait_for_save(self) -> None:
-        """Starts the saves of the step's plan. vLLM calls this in every step, after it has queued the forward pass.
+        """Starts the saves in the step's plan. vLLM calls this in every step, after it has queued the forward pass.
 
         Despite its name, this does not wait for the store, because the pages are copied first. The saves are dropped if a failed
         step may have left wrong bytes in their pages.
@@ -376,14 +376,16 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
             if plan.saves and self._failures.may_have_wrong_pages():
                 self._lost_saves.record_loss(SAVES_DROPPED)
                 plan = replace(plan, saves=[])
-            # Without saves, the call still processes the earlier ones that have ended.
+            # Without saves, the call still processes the earlier ones that have finished.
             self._worker.save(plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        """Returns the requests whose loads have ended in this worker, and those among them whose loads have failed as a whole.
+        """Returns the requests whose loads have finished in this worker, and those among them whose loads have failed
+        entirely.
 
-        vLLM calls this after and between steps. It lets a request run once all workers have reported it, and computes a failed
-        one from the start. `finished_req_ids` are the requests that have ended meanwhile, whose loads are cancelled.
+        vLLM calls this after and between steps. It lets a request run once all workers have reported it, and computes a
+        failed one from the start. `finished_req_ids` are the requests that have finished meanwhile, whose loads are
+        cancelled.
         """
         finished: set[str] = set()
         if self._worker:
@@ -391,7 +393,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
                 finished, failed = self._worker.finished_loads(finished_req_ids)
                 self._failed_loads |= failed
         if self._worker is None:
-            # The worker part has ended its loads after an error, and starts no others.
+            # The worker part has cancelled its loads after an error, and starts no others.
             self._failed_loads |= self._running_loads
         results = KVConnectorTransferResults(finished_recving=finished | self._failed_loads, failed_recving=self._failed_loads)
         self._running_loads -= results.finished_recving
@@ -408,7 +410,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_worker_meta(self) -> WorkerReport | None:
         """Returns this worker's report for the scheduler part, if it has one.
 
-        vLLM calls this at the end of each step, merges the reports of all workers, and passes them to `update_connector_output`.
+        vLLM calls this after each step, merges all workers' reports, and passes them to `update_connector_output`.
         """
         if self._worker:
             with self._guard:
@@ -442,7 +444,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> KVConnectorPromMetrics:
-        """Creates Hearth's Prometheus metrics. vLLM calls this at its start, and passes all later counters to their `observe`."""
+        """Creates Hearth's Prometheus metrics. vLLM calls this at startup, and passes all later counters to their `observe`."""
         # This runs in the process of the frontend, which transfers nothing.
         with Guard("vLLM", consequence="exports no Hearth metrics"):
             export_engine_info(*args, **kwargs)
@@ -452,10 +454,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
 
 class StepFailures:
-    """Detects the steps of a worker whose pages must not be saved (INV-SAME).
+    """Detects the worker steps whose pages must not be saved (INV-SAME).
 
     A worker continues with its queued steps after one has failed, and these steps read the pages that the failed one has not
-    written. When the scheduler receives the failure, vLLM exits or evicts all of these pages from its own cache.
+    written. When the scheduler receives the failure, vLLM exits or evicts all these pages from its prefix cache.
     """
 
     def __init__(self, config: VllmConfig) -> None:
@@ -481,14 +483,14 @@ class StepFailures:
         self._outer_exception = sys.exception()
 
     def end_step(self) -> None:
-        """Records that all work of a step is queued on the device.
+        """Records that all work for a step is queued on the device.
 
-        vLLM's first model runner also gets here while an exception of the step propagates. Such a step counts as failed.
+        vLLM's first model runner also gets here while an exception from the step propagates. Such a step counts as failed.
         """
         self._is_step_complete = sys.exception() is self._outer_exception
 
     def may_have_wrong_pages(self) -> bool:
-        """Returns whether the step that has just ended has failed, or may have read the pages of a failed step."""
+        """Returns whether the step that just finished has failed, or may have read a failed step's pages."""
         if not self._is_step_complete or self._step < self._first_safe_step:
             return True
         return self._ignores_failed_experts and have_experts_failed()

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LayerGroups:
-    """The groups of layers that a request needs to continue a prompt, by vLLM's numbers. The scheduler and all workers derive
+    """The layer groups that a request needs to continue a prompt, by vLLM's group index. The scheduler and all workers derive
     the same groups.
     """
 
@@ -24,13 +24,13 @@ class LayerGroups:
     states: list[int]
     """The groups with a state, such as Mamba's. They are stored in snapshots."""
     page_tokens: dict[int, int]
-    """The number of tokens in a page of each group."""
+    """Tokens per page, for each group."""
     draft_windows: list[int]
     """The groups among `windows` that have pages only for the last tokens of each step."""
 
     @property
     def block_tokens(self) -> int:
-        """Length of a block: the shortest run of tokens that has whole pages in every group."""
+        """Block length: the shortest run of tokens that has whole pages in every group."""
         return lcm(*self.page_tokens.values())
 
     @property
@@ -39,23 +39,23 @@ class LayerGroups:
         return bool(self.windows or self.states)
 
     def pages_per_block(self, group: int) -> int:
-        """Returns the number of a group's pages in one block."""
+        """Returns a group's page count per block."""
         return self.block_tokens // self.page_tokens[group]
 
     def window_pages(self, group: int, end: int) -> range:
-        """Returns which pages of a group with a window a request needs to continue after `end` tokens.
+        """Returns which pages in a windowed group a request needs to continue after `end` tokens.
 
-        The result has positions in the request's list of pages, and is never empty.
+        The result holds positions in the request's page list, and is never empty.
         """
         end_page = ceil(end / self.page_tokens[group])
         first_token = self.windows[group].first_token(end)
         first_page = first_token // self.page_tokens[group]
-        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a snapshot is found only
-        # if all of its parts are stored.
+        # At the start of a chunk, the window has no tokens. The last page is included anyway, because a snapshot is found
+        # only if all its parts are stored.
         return range(min(first_page, end_page - 1), end_page)
 
     def snapshot_pages_max(self, group: int) -> int:
-        """Returns the greatest number of pages that a snapshot has of a group with a window or a state."""
+        """Returns the maximum page count that a snapshot holds for a window or state group."""
         if group not in self.windows:
             # A state has one page.
             return 1
@@ -71,16 +71,16 @@ class CacheShape:
     match_tokens: int
     """The engine can continue a prompt at the multiples of this length."""
     dropped_tokens: int = 0
-    """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
+    """The trailing prefix tokens that the engine recomputes because of speculative decoding."""
     computed_tokens_min: int = 1
-    """The tokens at the end of a prompt that the engine has to compute."""
+    """The trailing prompt tokens that the engine must compute."""
     requests_states: bool = False
     """Whether the model has states, and the connector may choose where vLLM keeps them."""
 
 
 @dataclass(frozen=True)
 class BlockGeometry:
-    """The lengths in which an engine divides a prompt. Each is a multiple of the one before it."""
+    """The units into which an engine divides a prompt. Each length is a multiple of the previous one."""
 
     hash_tokens: int
     match_tokens: int
@@ -94,11 +94,11 @@ class BlockGeometry:
 
     @property
     def has_tails(self) -> bool:
-        """Whether a snapshot can lie within a segment. Every snapshot then has the blocks of its last segment, its *tail*."""
+        """Whether a snapshot can lie within a segment. Every snapshot then includes its last segment's blocks, its *tail*."""
         return self.match_tokens < self.segment_tokens
 
     def hashed_tokens(self, request: "Request") -> int:
-        """Returns the number of a request's leading tokens that vLLM has hashed by their content. Only these have keys."""
+        """Returns how many leading request tokens vLLM has hashed by content. Only these have keys."""
         return min(len(request.block_hashes), shared_tokens(request) // self.hash_tokens) * self.hash_tokens
 
     def last_match(self, request: "Request", end: int) -> int:
@@ -110,7 +110,7 @@ class BlockGeometry:
         return range(round_down(first, self.match_tokens) + self.match_tokens, last + 1, self.match_tokens)
 
     def matches_in_segment(self, first: int, last: int) -> range:
-        """Returns those of `matches` that lie within the segment of token `first`."""
+        """Returns the `matches` that lie within the segment containing token `first`."""
         segment_end = round_down(first, self.segment_tokens) + self.segment_tokens
         return self.matches(first, min(segment_end - 1, last))
 
@@ -119,7 +119,7 @@ class BlockGeometry:
         return request.block_hashes[end // self.hash_tokens - 1]
 
     def segment_hashes(self, request: "Request", first_segment: int, end_segment: int) -> list[bytes]:
-        """Returns the hash at the end of each of these segments, as far as vLLM has hashed them."""
+        """Returns the hash at each segment's end, as far as vLLM has hashed these segments."""
         hashes_per_segment = self.segment_tokens // self.hash_tokens
         last_of_first_segment = (first_segment + 1) * hashes_per_segment - 1
         return request.block_hashes[last_of_first_segment : end_segment * hashes_per_segment : hashes_per_segment]

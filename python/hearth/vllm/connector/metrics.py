@@ -1,4 +1,4 @@
-"""Metrics of the connector, for vLLM's log and `/metrics`."""
+"""Connector metrics, for vLLM's log and `/metrics`."""
 
 from typing import Any
 
@@ -47,7 +47,7 @@ class HearthStats(KVConnectorStats):
         self.data = {}
 
     def aggregate(self, other: KVConnectorStats) -> "HearthStats":
-        """Adds the counters of `other` to these. vLLM calls this to combine those of several workers or steps."""
+        """Adds `other`'s counters to these. vLLM calls this to combine counters from several workers or steps."""
         self.count(**other.data)
         return self
 
@@ -83,7 +83,7 @@ class HearthPromMetrics(KVConnectorPromMetrics):
         return {engine: metric.labels(*values) for engine, values in self.per_engine_labelvalues.items()}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
-        """Adds the `data` of a `HearthStats` to the metrics of one data-parallel engine. vLLM calls this for each report."""
+        """Adds `HearthStats` `data` to one data-parallel engine's metrics. vLLM calls this for each report."""
         for name, count in transfer_stats_data.items():
             self._counters[name][engine_idx].inc(count)
 

@@ -1,4 +1,4 @@
-"""Messages between the scheduler part and the worker parts of the connector."""
+"""Messages between the connector's scheduler part and its worker parts."""
 
 from dataclasses import dataclass, field
 
@@ -11,7 +11,7 @@ from .segment_format import SegmentFormat
 
 @dataclass
 class TransferPlan(KVConnectorMetadata):
-    """The transfers that start in one step of the engine."""
+    """The transfers that start in one engine step."""
 
     loads: list[PlannedLoad]
     saves: list[SegmentTransfer]
@@ -25,7 +25,7 @@ class TransferPlan(KVConnectorMetadata):
     failed_loads: set[str] = field(default_factory=set)
     """The requests that wait for a load which the scheduler could not plan."""
     cancelled_loads: set[str] = field(default_factory=set)
-    """The requests whose loads have to end now, because of a control call."""
+    """The requests whose loads must stop now, because of a control call."""
     held_step: int | None = None
     """The number of this step. Its saves wait until a later plan releases them, after the output has shown no NaN."""
     released_steps: dict[int, set[str]] = field(default_factory=dict)
@@ -34,7 +34,7 @@ class TransferPlan(KVConnectorMetadata):
 
 @dataclass(frozen=True)
 class LoadMeasurement:
-    """The duration of a load in one worker."""
+    """A load's duration in one worker."""
 
     request: str
     blocks: int
@@ -44,23 +44,23 @@ class LoadMeasurement:
 
 @dataclass
 class WorkerReport(KVConnectorWorkerMetadata):
-    """The message of the workers after a step. A worker without a report has all of its staging memory free."""
+    """The workers' message after a step. If a worker sends no report, all its staging memory is free."""
 
     skipped: dict[tuple[str, int], int]
     """The runs of segments that did not fit into the staging memory, as `{(request, end_segment): first_segment}`."""
     free_blocks: int
     """Number of the engine's blocks that can be saved with the free staging memory."""
     loads: list[LoadMeasurement] = field(default_factory=list)
-    """The loads that have ended."""
+    """The loads that have finished."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
     has_failed: bool = False
-    """Whether the worker part has ended after an error, so that the scheduler part must plan no further transfers."""
+    """Whether the worker part has stopped after an error, so that the scheduler part must plan no further transfers."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
-        """Merges the report of another worker into this one. vLLM also merges consecutive reports of one worker.
+        """Merges another worker's report into this one. vLLM also merges consecutive reports from one worker.
 
-        A segment needs the parts of all workers, so the earliest skipped segment and the least free staging memory count.
+        A segment needs all workers' parts, so the earliest skipped segment and the least free staging memory count.
         """
         assert isinstance(other, WorkerReport)
         for run, first in other.skipped.items():

@@ -13,9 +13,9 @@ from ..internals.caches import layer_specs
 from ..internals.configuration import has_draft_model
 
 SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
-"""The kinds of caches that are known to have the KV heads of the model."""
+"""The cache types that are known to hold the model's KV heads."""
 KV_HEADS_KEY = re.compile(r"(kv|key_value)_heads?|head_kv|attention_groups|query_group")
-"""The keys of a model's configuration with a number of KV heads. Some models have several kinds of layers."""
+"""Model configuration keys that hold a KV head count. Some models have several layer types."""
 OTHER_CACHES_KEY = re.compile(r"linear_|vision|audio")
 """The keys about layers whose caches are not those of attention to the prompt."""
 GROUP_SIZE_KEY = "n_heads_in_group"
@@ -23,10 +23,11 @@ GROUP_SIZE_KEY = "n_heads_in_group"
 
 
 def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[int]) -> int:
-    """Returns how many consecutive tensor parallel ranks have equal caches in all layers of `groups`; 1 if that is not certain.
+    """Returns how many consecutive tensor parallel ranks have identical caches in all layers of `groups`; 1 if that is not
+    certain.
 
-    Only one of these ranks has to store each block. Latent attention (MLA) has the same cache on all ranks. With fewer KV heads
-    than ranks, each rank has one head, and consecutive ranks have the same one (*Source*: `QKVParallelLinear` of vLLM).
+    Only one of these ranks has to store each block. Latent attention (MLA) has the same cache on all ranks. With fewer KV
+    heads than ranks, each rank has one head, and consecutive ranks have the same one (*Source*: vLLM's `QKVParallelLinear`).
     """
     parallel = config.parallel_config
     if parallel.decode_context_parallel_size > 1:
@@ -45,7 +46,7 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
                 # The description has only the heads of this rank, so the model's configuration has to give their total.
                 shard_counts = head_counts
             else:
-                # A rank with several heads shares none of them, and nothing is known about other kinds of caches.
+                # A rank with several heads shares none of them, and nothing is known about other cache types.
                 return 1
             # A part has several layers, so ranks count as equal only if they are equal in all layers.
             replicas = gcd(replicas, count_equal_ranks(rank_count, shard_counts))
@@ -53,10 +54,10 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
 
 
 def _kv_head_counts(config: VllmConfig) -> list[int]:
-    """Returns every total number of KV heads that a layer of the model or of its draft model may have.
+    """Returns every total KV head count that a layer in the model or its draft model may have.
 
-    The numbers come from the models' configurations. An unknown number is given as the number of ranks, with which no two ranks
-    count as equal.
+    The counts come from the model configurations. An unknown count is replaced by the rank count, with which no two ranks are
+    considered identical.
     """
     unknown_count = config.parallel_config.tensor_parallel_size
     models = [config.model_config]
@@ -65,7 +66,7 @@ def _kv_head_counts(config: VllmConfig) -> list[int]:
 
     counts = []
     for model in models:
-        # The order of the heads among the ranks is known only for vLLM's own implementations of models.
+        # The head order across ranks is known only for vLLM's native model implementations.
         if model.using_transformers_backend():
             counts.append(unknown_count)
         else:
@@ -81,7 +82,7 @@ def _kv_head_counts(config: VllmConfig) -> list[int]:
 
 
 def _numbers(value: Any, key: str) -> Iterator[tuple[str, int]]:
-    """Yields each positive integer in a nested configuration, with its path of keys such as `.text_config.num_heads`.
+    """Yields each positive integer in a nested configuration, with its key path, such as `.text_config.num_heads`.
 
     `key` is the path of `value` itself.
     """

@@ -1,4 +1,4 @@
-"""The device memory of a worker's transfers, which is taken before vLLM gives all free memory to its cache.
+"""Device memory for a worker's transfers, reserved before vLLM gives all free memory to its cache.
 
 vLLM creates a connector only after that. Hearth's plugin therefore takes the memory as soon as a worker has its device.
 """
@@ -19,12 +19,12 @@ _plugin_errors: list[str] = []
 
 
 def reserve_transports(config: VllmConfig, device: torch.device) -> None:
-    """Opens a transport for each `HearthConnector` of an engine, and keeps it until the connector calls `take_transport`.
+    """Opens a transport for each `HearthConnector` in an engine, and keeps it until the connector calls `take_transport`.
 
     Every path needs GPU memory. Hearth's plugin therefore calls this before vLLM gives all free memory to its cache.
 
     Raises:
-        ConfigError: The settings of a connector are invalid.
+        ConfigError: A connector's settings are invalid.
     """
     for options in _connector_options(vars(config.kv_transfer_config)):
         settings = Settings.read(options)
@@ -42,7 +42,7 @@ def take_transport(config: VllmConfig, settings: Settings, device: torch.device)
 
     Raises:
         UnsupportedError: Nothing was reserved, and the engine's steps need all memory that is free now.
-        RuntimeError: The same after an error of the plugin, from whose text a `Guard` derives the cause and the fix.
+        RuntimeError: As above, but after a plugin error. A `Guard` derives the cause and the fix from that error's message.
     """
     if reserved := take_reserved(settings):
         return reserved
@@ -64,7 +64,7 @@ def _estimate_step_bytes(config: VllmConfig) -> int:
     model = config.model_config
     parallel = config.parallel_config
     if model.use_mla:
-        # All ranks have the same latent attention, and take turns to save it.
+        # All ranks have the same latent attention, and save it round-robin.
         vectors_per_layer = 1 / parallel.tensor_parallel_size
     else:
         # Each head has a key and a value.

@@ -1,13 +1,13 @@
-"""Scheduler part of the connector: the way of a request from its arrival to its end. Positions count tokens.
+"""The connector's scheduler part, which handles a request from arrival to completion. Positions count tokens.
 
 `HearthConnector` calls these methods from vLLM's hooks, in this order:
 
-1. `add`, at its arrival, and `loadable_tokens`, in each step once it is first in vLLM's queue. Its `LoadMachine` then looks the
-   prompt up, and claims what is missing.
-2. `plan_load`, when vLLM has allocated its pages. The next plan starts the load, and `take_output` receives its end.
+1. `add`, when the request arrives, and `loadable_tokens`, in each step once it is first in vLLM's queue. Its `LoadMachine`
+   then looks the prompt up, and claims what is missing.
+2. `plan_load`, when vLLM has allocated its pages. The next plan starts the load, and `take_output` receives its result.
 3. `plan`, for each step. Its `SaveMachine` declares the computed segments and snapshots due.
-4. `finish_step`, with the output of each step. The workers store the saves of a step only if it has no NaN.
-5. `forget`, at its end.
+4. `finish_step`, with each step's output. The workers store a step's saves only if it has no NaN.
+5. `forget`, when the request finishes.
 """
 
 import time
@@ -125,9 +125,9 @@ class Scheduler:
         self._is_format_sent = False
 
         self._requests: dict[str, TrackedRequest] = {}
-        # The steps of a request that end before this token need nothing from the connector, as most steps of decoding do.
+        # A request's steps that end before this token need nothing from the connector. This holds for most decode steps.
         self._idle_until_token: dict[str, float] = {}
-        # The requests that have ended since the last step was planned.
+        # The requests that have finished since the last step was planned.
         self._ended: list[TrackedRequest] = []
         self._planned_steps = 0
         self._steps = EngineSteps()
@@ -154,20 +154,20 @@ class Scheduler:
 
     @property
     def has_pending_work(self) -> bool:
-        """Whether a load has not ended in all workers, or the workers have saves that only a further plan releases."""
+        """Whether a load is still running in some worker, or the workers hold saves that only a later plan releases."""
         return (self._sharing is not None and self._sharing.loads.has_loads) or not self._held_saves.is_empty
 
     # 1. The request waits.
 
     def add(self, request: "Request") -> None:
-        """Records the arrival of a request, whose stored blocks are kept while it waits for its turn."""
+        """Records a request's arrival. Its stored blocks are kept while it waits in the queue."""
         if not must_skip_store(request):
             self._waiting_prompts.add(request, time.monotonic())
 
     def loadable_tokens(
         self, request: "Request", cached_tokens: int, *, is_remote: bool = False, may_load: bool = True
     ) -> int | None:
-        """Returns how many tokens of a request to load after the `cached_tokens` that vLLM has in its own cache.
+        """Returns how many request tokens to load after the `cached_tokens` that vLLM has in its prefix cache.
 
         The result is `None` while the request has to wait: for its lookup, for another request or engine that provides the same
         blocks, or for free pages. `is_remote` is whether another connector delivers the prompt. Otherwise, the request computes
@@ -212,7 +212,7 @@ class Scheduler:
         request = tracked.request
         tracked.load.record_waiting(cached_tokens)
         if not has_adapter(request, tracked.adapter):
-            # The id of the adapter is part of all keys, so the lookups and saves so far are of no use.
+            # The adapter id is part of every key, so the lookups and saves so far are useless.
             self._end_waits(tracked)
             tracked.adapter = adapter_of(request)
             tracked.save.restart()
@@ -228,7 +228,7 @@ class Scheduler:
         first = tracked.load.summary.cached_tokens
         if tracked.load.has_failed:
             return 0
-        # Stored blocks lack what some answers need, such as the log probabilities of the prompt.
+        # Stored blocks do not contain what some responses need, such as the prompt's log probabilities.
         if tracked.save.is_stale or must_skip_store(request):
             return self._refuse_load(tracked)
         if self._sharing is None:
@@ -259,7 +259,7 @@ class Scheduler:
 
     def _request_first_state(self, tracked: TrackedRequest, start: int) -> None:
         """Asks vLLM for the first state that a request saves after `start`. This cannot wait for `plan`, because vLLM chooses
-        the end of the first step earlier.
+        where the first step ends before that.
         """
         if not self._shape.requests_states:
             if start % self._shape.groups.block_tokens != 0:
@@ -285,7 +285,7 @@ class Scheduler:
         tracked.save.interrupt()
         # A preempted request starts again here, and `_plan_request` must not skip its first step.
         self._idle_until_token.pop(tracked.name, None)
-        # From now on vLLM's own cache may have blocks of this prompt, which the next change of the weights makes stale.
+        # From now on vLLM's prefix cache may hold this prompt's blocks, which the next weight change makes stale.
         self._weights.record_prompt(request, is_stale=tracked.save.is_stale)
 
         # vLLM calls this method again when a loaded request starts. Its pages are recorded already, and listing those of a
@@ -308,7 +308,7 @@ class Scheduler:
         if isinstance(report, WorkerReport):
             self._take_report(report)
         for name in output.finished_recving or ():
-            # vLLM now caches the pages of another connector's load, even if the request ends before its first step.
+            # vLLM now caches the pages that another connector has loaded, even if the request finishes before its first step.
             if name in self._requests and not (self._sharing and self._sharing.loads.is_running(name)):
                 self._record_foreign_blocks(self._requests[name])
         if self._sharing is None:
@@ -324,7 +324,7 @@ class Scheduler:
                 self._requests[name].load.finish_load(now, has_failed=name in failed_requests)
 
     def _take_report(self, report: WorkerReport) -> None:
-        """Processes the combined report of all workers: their layouts, the durations of loads, and the skipped segments."""
+        """Processes all workers' combined report: their layouts, load durations, and skipped segments."""
         if report.has_failed:
             raise UnsupportedError("Hearth's connector has failed in one of its workers", "see the other finding of this engine")
         self._free_blocks = report.free_blocks
@@ -342,7 +342,7 @@ class Scheduler:
                 # The next step of the request passes these segments to the workers again.
                 self._idle_until_token.pop(name, None)
             else:
-                # The request has ended, or its weights have changed.
+                # The request has finished, or its weights have changed.
                 self._sharing.staging.record_lost(end_segment - first_segment)
 
     # 3. It runs, and saves.
@@ -350,8 +350,8 @@ class Scheduler:
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the loads and saves that the workers start in the step that vLLM has just scheduled as `output`.
 
-        The saves concern the blocks that this step will compute. The plan also asks the workers for their layouts until all have
-        registered, and then carries the resulting format once.
+        The saves cover the blocks that this step will compute. The plan also asks the workers for their layouts until all
+        have registered, and then carries the resulting format once.
         """
         self._identity.refresh()
         self._planned_steps += 1
@@ -375,12 +375,12 @@ class Scheduler:
         self._held_saves.add(self._planned_steps, output, [tracked.request for tracked in saving])
         plan.released_steps = self._held_saves.take_released()
         self._ended.clear()
-        # This starts the measurement of the step's duration, which `finish_step` ends.
+        # This starts timing the step. `finish_step` completes the measurement.
         self._steps.add(Step(time.monotonic(), step_tokens, scheduled.count_pairs(step_tokens), requests=len(scheduled.names)))
         return plan
 
     def _plan_request(self, tracked: TrackedRequest, first: int, end: int) -> list[SegmentTransfer]:
-        """Returns the saves of a step that computes a request's tokens from `first` to `end`, except those of states."""
+        """Returns the saves for a step that computes a request's tokens from `first` to `end`, except state saves."""
         request = tracked.request
         # Admission counts a request from the allocation of its pages until its first step, so this is true once for each start.
         if self._admission.remove(tracked.name):
@@ -398,7 +398,7 @@ class Scheduler:
         return transfers
 
     def _complete_plan(self, plan: TransferPlan, sharing: Sharing, output: SchedulerOutput) -> None:
-        """Adds the loads to a plan, the saves of states and of ended requests, and what the workers need to know."""
+        """Completes a plan with the loads, the saves for states and finished requests, and what the workers need to know."""
         if self._control_calls.is_paused:
             sharing.loads.cancel_all()
         plan.loads = sharing.loads.take_planned()
@@ -424,13 +424,13 @@ class Scheduler:
             tracked.first_token = first
             self._counter.count_prompt(tracked)
 
-        # The cached tokens are rounded down to whole blocks, so vLLM's own cache may have supplied the tokens up to here.
+        # The cached tokens are rounded down to whole blocks, so vLLM's prefix cache may have supplied the tokens up to here.
         cached_end = tracked.load.summary.cached_tokens + self._shape.groups.block_tokens - self._shape.hash_tokens
         if self._is_in_multi_connector and first > max(cached_end, tracked.load.loaded_end):
             self._record_foreign_blocks(tracked)
 
     def _record_foreign_blocks(self, tracked: TrackedRequest) -> None:
-        """Records that another connector delivers blocks of a request, which have neither an id of weights nor an epoch."""
+        """Records that another connector delivers blocks for a request. These blocks have neither a weights id nor an epoch."""
         if not self._is_producer:
             return
         first_blocks = tracked.request.block_hashes[:1]
@@ -449,14 +449,14 @@ class Scheduler:
     # 4. Its step ends.
 
     def finish_step(self, output: SchedulerOutput, nan_counts: dict[str, int]) -> None:
-        """Records that the step which vLLM has scheduled as `output` has ended, with these counts of NaN for its requests.
+        """Records that the step which vLLM scheduled as `output` has finished, with these per-request NaN counts.
 
-        This decides which of its saves are stored. Its duration shows the speed of the engine.
+        The counts decide which of its saves are stored. The step's duration measures the engine's speed.
         """
         self._held_saves.reject(was_adapter_replaced)
         self._nan_reports.check(output, nan_counts)
         self._held_saves.finish(output, is_checked=self._nan_reports.is_checking)
-        # Steps without tokens are not measured, and must not end the measurement of a step that was planned later.
+        # Steps without tokens are not measured, and must not complete the measurement for a step that was planned later.
         if output.total_num_scheduled_tokens == 0:
             return
         finished = self._steps.finish(time.monotonic())
@@ -471,7 +471,7 @@ class Scheduler:
     # 5. It ends.
 
     def forget(self, request: "Request") -> None:
-        """Removes the state of a request that has ended, cancels its calls, and starts to execute its hints."""
+        """Removes a finished request's state, cancels its calls, and starts executing its hints."""
         self._waiting_prompts.remove(request.request_id)
         self._admission.remove(request.request_id)
         self._idle_until_token.pop(request.request_id, None)
@@ -481,11 +481,12 @@ class Scheduler:
 
         self._end_waits(tracked)
         self._ended.append(tracked)
-        # The computed blocks stay in vLLM's own cache. The first one may have got its hash after the last step was planned.
+        # The computed blocks stay in vLLM's prefix cache. The first one may have got its hash after the last step was
+        # planned.
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.save.is_stale)
         if tracked.save.cached_branch is not None:
-            # vLLM now decides from this position which states of its own cache are superseded.
+            # vLLM now decides from this position which states in its prefix cache are superseded.
             keep_snapshot(request, tracked.save.cached_branch or tracked.load.summary.branch)
         if self._sharing:
             self._sharing.loads.shared.remove(tracked)
@@ -495,11 +496,11 @@ class Scheduler:
     # Events that interrupt requests.
 
     def reset(self) -> None:
-        """Records a reset of the engine's external caches as a possible change of its weights."""
+        """Records a reset of the engine's external caches as a possible weight change."""
         self._weights.record_external_reset()
 
     def restart_load(self, request: "Request") -> None:
-        """Lets a request begin again with a lookup, after a reset has taken the pages of its load."""
+        """Restarts a request from its lookup, after a reset has freed the pages for its load."""
         tracked = self._tracked(request)
         self._admission.remove(tracked.name)
         self._end_waits(tracked)
@@ -534,7 +535,7 @@ class Scheduler:
             self._sharing.claims.end(tracked)
             self._sharing.loads.shared.end_wait(tracked)
 
-    # The start and the end of the engine.
+    # Engine startup and shutdown.
 
     @property
     def _lacks_workers(self) -> bool:
@@ -542,9 +543,9 @@ class Scheduler:
         return len(self._workers) < self._worker_count
 
     def _awaits_workers(self) -> bool:
-        """Returns whether requests should wait for the layouts of the workers, without which their keys are unknown.
+        """Returns whether requests should wait for the workers' layouts, without which their keys are unknown.
 
-        The layouts arrive with the output of the first step, which is empty if all requests wait. After a few steps without them,
+        The layouts arrive with the first step's output, which is empty if all requests wait. After a few steps without them,
         requests are computed and the engine reports a problem.
         """
         if self._lacks_workers and self._planned_steps >= STEPS_MAX:
@@ -553,7 +554,7 @@ class Scheduler:
         return self._lacks_workers
 
     def _complete_start(self) -> None:
-        """Begins to use the store, and registers the layout, once all workers have registered and the identity is known."""
+        """Starts using the store, and registers the layout, once all workers have registered and the identity is known."""
         if self._sharing or self._lacks_workers or not (origin := self._identity.refresh()):
             return
         store = EngineStore(self._client, self._shape, [self._workers[rank] for rank in sorted(self._workers)], origin)

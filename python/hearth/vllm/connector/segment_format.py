@@ -1,12 +1,12 @@
-"""How the caches of an engine's workers are divided into blocks of Hearth (docs/internals/adapters.md). Pure.
+"""How an engine's worker caches are divided into Hearth blocks (docs/internals/adapters.md). Pure.
 
-A *segment* has the layers that attend to all tokens for some consecutive blocks of the engine, under the hash of the last one.
+A *segment* holds the layers that attend to all tokens, for a run of consecutive engine blocks, under the last block's hash.
 It has one part for each distinct shard, or several if one would be too large.
 
-A prompt rarely ends with a segment. So a *snapshot* has everything else that a request needs to continue at one position: for
-each shard the blocks since the start of the last segment, of which the last may be partly filled, and its windows, and the
-states of each worker. Segments and snapshots share their layout and their number of parts, of which they may use only the
-first ones. So one claim can wait for the segments of a prompt and then for its snapshot.
+A prompt rarely ends at a segment boundary. So a *snapshot* holds everything else that a request needs to continue at one
+position: each shard's blocks since the last segment's start (the last block may be partly filled), each shard's windows, and
+each worker's states. Segments and snapshots share their layout and part count, although either may use only the first parts.
+So one claim can wait for a prompt's segments and then for its snapshot.
 """
 
 from collections.abc import Sequence
@@ -23,31 +23,30 @@ from ..layout import WorkerRank, WorkerRegistration
 from .geometry import BlockGeometry
 
 SNAPSHOT_PREFIX = b"c"
-"""Distinguishes the key of a snapshot from that of a segment with the same end."""
+"""Distinguishes a snapshot key from the segment key at the same position."""
 
 RanksByPart = dict[tuple[WorkerRank, CacheId], list[WorkerRank]]
-"""The ranks that have the data of each distinct part, by the first of these ranks and the cache."""
+"""The ranks that hold each distinct part's data, keyed by the first such rank and the cache."""
 
 
 @dataclass(frozen=True)
 class SegmentFormat:
-    """The format of one engine, without its weights. The scheduler derives it from the registrations of all workers."""
+    """One engine's block format, independent of its weights. The scheduler derives it from all workers' registrations."""
 
     layout: Layout
     geometry: BlockGeometry
     segment_parts: int
     """Number of the parts that a segment uses."""
     window_and_state_parts: int
-    """Number of a snapshot's parts that have a window or a state. The parts with the blocks of its last segment follow them."""
+    """Number of snapshot parts that hold a window or a state. The parts with the last segment's blocks follow them."""
     parts: dict[tuple[WorkerRank, CacheId], WorkerPart]
-    """The part of each cache of each worker."""
+    """The part for each worker cache."""
 
     @classmethod
     def of_workers(cls, workers: Sequence[WorkerRegistration], hash_tokens: int, match_tokens: int) -> "SegmentFormat":
-        """Derives the format from the registrations of all workers, which are sorted by rank, and from two lengths of
-        `BlockGeometry`.
+        """Derives the format from all workers' registrations, which are sorted by rank, and from two `BlockGeometry` lengths.
 
-        Each cache of a worker becomes a part. Workers with equal data share that part, and take turns to write it.
+        Each worker cache becomes a part. Workers with identical data share that part, and write it round-robin.
 
         Raises:
             UnsupportedError: There are too many parts.
@@ -67,8 +66,8 @@ class SegmentFormat:
             raise UnsupportedError(f"the workers have more than {PARTS_MAX} shards, windows and states", "use fewer ranks")
         parts = _number_parts(in_segments) | _number_parts(in_snapshots)
 
-        # Pipeline stages may differ in their number of layers, and a segment must not be too long for any of them. A stage
-        # without layers in segments sets no limit.
+        # Pipeline stages may differ in their layer count, and a segment must not be too long for any of them. A stage without
+        # layers in segments sets no limit.
         segment_blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
         # All parts share one layout, which therefore has to identify the layouts of all workers.
         # Workers with equal data have equal layouts, and their number does not matter.
@@ -80,22 +79,22 @@ class SegmentFormat:
 
     @property
     def snapshot_parts(self) -> int:
-        """Number of the parts that a snapshot uses; 0 if segments have everything."""
+        """Number of parts that a snapshot uses; 0 if segments hold everything."""
         if self.geometry.has_tails:
             return self.window_and_state_parts + self.segment_parts
         return self.window_and_state_parts
 
     @property
     def part_count(self) -> int:
-        """Number of the parts in every key."""
+        """Number of parts per key."""
         return max(self.snapshot_parts, self.segment_parts)
 
     def client_for(
         self, client: AdapterClient, origin: BlockOrigin, *, is_checkpoint: bool, part: int | None = None
     ) -> AdapterClient:
-        """Returns a client with the connections of `client` for the segments or the snapshots of one origin.
+        """Returns a client for one origin's segments or snapshots. It shares `client`'s connections.
 
-        Its calls concern only the part with the index `part`, or by default all parts that a segment or a snapshot uses.
+        Its calls apply only to the part with the index `part`, or by default to all parts that a segment or a snapshot uses.
         """
         client = client.with_layout(with_origin(self.layout, origin))
         if part is not None:
@@ -104,7 +103,7 @@ class SegmentFormat:
         return client.with_parts(self.part_count, range(used_parts))
 
     def client_for_transfer(self, client: AdapterClient, transfer: SegmentTransfer, part: WorkerPart) -> AdapterClient:
-        """Returns the client with which a worker loads or saves its `part` of a transfer, under the trace of the request."""
+        """Returns the client with which a worker loads or saves its `part` of a transfer, under the request's trace."""
         index = part.index
         if transfer.is_checkpoint and transfer.cache.group == SEGMENT_GROUPS:
             # In a snapshot, the parts with the last blocks follow those with windows and states.
@@ -115,7 +114,7 @@ class SegmentFormat:
         return client.with_trace(transfer.traceparent)
 
     def key_series(self, origin: BlockOrigin) -> list[KeySeries]:
-        """Describes at which positions of a prompt the keys of one origin are, so that the router can compute them.
+        """Describes the prompt positions at which one origin has keys, so that the router can compute the keys.
 
         There is one series for segments, and one for snapshots if the model has any.
         """
@@ -145,7 +144,9 @@ def _first_replica(worker: WorkerRegistration) -> WorkerRank:
 
 
 def _number_parts(ranks_by_part: RanksByPart) -> dict[tuple[WorkerRank, CacheId], WorkerPart]:
-    """Numbers the distinct parts, and gives each of their ranks its turn to write. Returns the part of each rank and cache."""
+    """Numbers the distinct parts, and assigns each part's ranks their round-robin write slots. Returns the part for each rank
+    and cache.
+    """
     parts = {}
     for index, ((_, cache), ranks) in enumerate(ranks_by_part.items()):
         for turn, rank in enumerate(ranks):

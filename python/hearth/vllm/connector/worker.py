@@ -1,4 +1,4 @@
-"""Worker part of the connector."""
+"""The connector's worker part."""
 
 import sys
 from collections import deque
@@ -37,7 +37,7 @@ LayerCaches = dict[str, torch.Tensor | list[torch.Tensor]]
 
 
 class Worker:
-    """Transfers blocks between the cache of one worker and Hearth. It reads vLLM's objects only until `register` has ended."""
+    """Transfers blocks between one worker's cache and Hearth. It reads vLLM's objects only until `register` returns."""
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
         self._config = config
@@ -56,7 +56,7 @@ class Worker:
         self._was_saver_idle = False
 
     def register(self, layers: LayerCaches) -> None:
-        """Prepares the transfers of this worker, after vLLM has allocated `layers`, the cache of each layer by its name.
+        """Prepares this worker's transfers, after vLLM has allocated `layers`, which maps each layer name to its cache.
 
         Divides the layers into parts, describes them in `registration` for the scheduler, and starts the loader and the saver.
 
@@ -118,10 +118,10 @@ class Worker:
         return blocks
 
     def _pages_of(self, group: int, layers: LayerCaches) -> list[torch.Tensor]:
-        """Returns the caches of a group's layers as views with one row for each of the scheduler's pages.
+        """Returns a group's layer caches as views with one row per scheduler page.
 
-        vLLM's tensors may have several rows for one such page, because an attention kernel may need smaller pages. A layer with a
-        state has several tensors, each of which is an element of the result.
+        vLLM's tensors may have several rows for one such page, because an attention kernel may need smaller pages. A layer
+        with a state has several tensors, which are separate elements in the result.
         """
         tensors: list[torch.Tensor] = []
         for name in self._cache.kv_cache_groups[group].layer_names:
@@ -208,10 +208,10 @@ class Worker:
         return replace(load, transfers=transfers), clients
 
     def _own_transfers(self, transfers: list[SegmentTransfer]) -> list[tuple[SegmentTransfer, WorkerPart]]:
-        """Converts the scheduler's transfers to those of this worker, each with the part in which its data are stored.
+        """Converts the scheduler's transfers to this worker's transfers, each with the part in which its data are stored.
 
-        The scheduler names only a group of layers. This worker may have divided that group into several pieces, each of which
-        gets a transfer, or may have no layer of it.
+        The scheduler names only a layer group. This worker may have divided that group into several pieces, each of which
+        gets a transfer, or may have no layer in it.
         """
         assert self._format is not None, "the scheduler plans transfers only after the format"
         own_transfers = []
@@ -226,7 +226,7 @@ class Worker:
         return own_transfers
 
     def save(self, plan: TransferPlan) -> None:
-        """Processes the saves that have ended, and starts those of `plan`.
+        """Processes finished saves, and starts the saves in `plan`.
 
         This runs after vLLM has queued the step's forward pass.
         """
@@ -241,7 +241,7 @@ class Worker:
     def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have finished, and those among them that must be computed from the start.
 
-        The loads of `ended_requests` are cancelled. The engine keeps their pages until this method returns them as finished.
+        The loads for `ended_requests` are cancelled. The engine keeps their pages until this method returns them as finished.
 
         If a load is incomplete and all layers attend to all tokens, `take_invalid_pages` reports the missing pages, and the
         engine computes only those. Layers with a sliding window or a state have no pages for earlier tokens, so their
@@ -287,8 +287,8 @@ class Worker:
     def take_report(self) -> WorkerReport | None:
         """Returns this worker's message to the scheduler after a step; `None` if nothing has changed since the last one.
 
-        The message has the skipped segments, the durations of loads, the free staging memory, and the worker's
-        registration if the scheduler has asked for it.
+        The message contains the skipped segments, the load durations, the free staging memory, and the worker's registration
+        if the scheduler has asked for it.
         """
         saver = self._transfers.saver
         skipped = saver.take_skipped()
@@ -311,11 +311,11 @@ class Worker:
             # This worker stores no segments, and must not lower the minimum that the scheduler takes over all workers.
             return sys.maxsize
         own_blocks = self._transfers.saver.free_bytes // self.registration.block_bytes
-        # Ranks with equal data take turns, so this worker stores only one in `replicas` blocks.
+        # Ranks with identical data write round-robin, so this worker stores only one in `replicas` blocks.
         return own_blocks * self.registration.replicas
 
     def report_problems(self, reporter: ProblemReporter) -> None:
-        """Reports what limits the transfers of this worker now."""
+        """Reports what currently limits this worker's transfers."""
         self._transfers.report_problems(reporter)
 
     def take_stats(self) -> HearthStats | None:
@@ -324,7 +324,7 @@ class Worker:
         return self._stats.take()
 
     def close(self) -> None:
-        """Ends the loads, waits for running saves until their deadlines, and closes the connections."""
+        """Cancels the loads, waits for running saves until their deadlines, and closes the connections."""
         # Without caches, `register` has not started the transfers, or they are closed already.
         if self._caches:
             self._caches = {}
@@ -332,7 +332,7 @@ class Worker:
 
 
 def _page_shapes(layers: list[torch.Tensor]) -> list[tuple[tuple[int, ...], torch.dtype, list[int]]]:
-    """Returns the shape, the type and the memory order of each layer's page. The text of these tuples is part of the layout."""
+    """Returns the shape, the type and the memory order of each layer's page. These tuples' string form is part of the layout."""
     return [(tuple(layer.shape[1:]), layer.dtype, memory_order(layer)) for layer in layers]
 
 

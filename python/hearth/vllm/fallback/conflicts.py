@@ -1,4 +1,5 @@
-"""The settings that vLLM accepts together with a connector, but for which it later ends the engine or turns off a feature.
+"""The settings that vLLM accepts together with a connector, but for which it later terminates the engine or disables a
+feature.
 
 The settings that vLLM refuses in its configuration need no entry here, because `startup` receives that error.
 
@@ -29,7 +30,7 @@ CANONICAL_FLAG = "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorB
 
 
 def check_conflicts(config: Any) -> None:
-    """Checks a complete `VllmConfig` that has a connector of Hearth.
+    """Checks a complete `VllmConfig` that has a Hearth connector.
 
     Raises:
         UnsupportedError: The engine would not start with the connector, or would lose a feature.

@@ -1,6 +1,6 @@
-"""The other connectors of an engine, by what they mean for Hearth.
+"""An engine's other connectors, classified by their effect on Hearth.
 
-*Source*: `KVConnectorFactory` of vLLM 0.31 to 0.36.
+*Source*: `KVConnectorFactory` in vLLM 0.31 to 0.36.
 """
 
 from collections.abc import Iterable, Mapping
@@ -60,10 +60,10 @@ def is_hearth(connector: Connector) -> bool:
 
 
 def check_neighbours(connectors: Iterable[Connector]) -> None:
-    """Checks the connectors of an engine. Those of Hearth pass.
+    """Checks an engine's connectors. Hearth's own connectors always pass.
 
     Raises:
-        UnsupportedError: Hearth cannot run beside one of them.
+        UnsupportedError: Hearth cannot run alongside one of them.
     """
     for connector in connectors:
         reason = None if is_hearth(connector) else _reason_against(connector)

@@ -1,6 +1,6 @@
-"""The substitute for Hearth's connectors in a release of vLLM with which they do not work.
+"""The substitute for Hearth's connectors on incompatible vLLM releases.
 
-It imports nothing else of vLLM than its base class, and nothing of the adapter that needs vLLM or PyTorch.
+It imports only its base class from vLLM, and no adapter module that needs vLLM or PyTorch.
 """
 
 import sys
@@ -25,7 +25,7 @@ class NoConnector(MultiConnector):
     """Why the package has returned this substitute."""
 
     def __init__(self, vllm_config: Any, *args: Any, **kwargs: Any) -> None:
-        """Passes a copy of the engine's configuration, with an empty list of members, to `MultiConnector`."""
+        """Passes a copy of the engine's configuration, with an empty member list, to `MultiConnector`."""
         config = copy(vllm_config)
         config.kv_transfer_config = copy(config.kv_transfer_config)
         config.kv_transfer_config.kv_connector_extra_config = {"connectors": []}
@@ -41,12 +41,12 @@ class NoConnector(MultiConnector):
 
     @property
     def supports_divergent_local_hybrid_hits(self) -> bool:
-        """True, because a `MultiConnector` has a capability only if all of its members have it."""
+        """True, because a `MultiConnector` has a capability only if all its members have it."""
         return True
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """True, for the same reason."""
+        """True, because a `MultiConnector` supports polling only if all its members do."""
         return True
 
     @classmethod
@@ -55,18 +55,18 @@ class NoConnector(MultiConnector):
         return True
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, None]:
-        """Keeps no pages of an ended request. Without members, `MultiConnector` would accept only one group of layers."""
+        """Keeps no pages for a finished request. Without members, `MultiConnector` would accept only one layer group."""
         return False, None
 
     def shutdown(self) -> None:
-        """Ends the reports. vLLM calls this when the engine ends."""
+        """Stops the reports. vLLM calls this at engine shutdown."""
         self._problems.close()
 
 
 def _use_default_class_methods() -> None:
-    """Gives `NoConnector` the class methods of vLLM's base class for connectors.
+    """Gives `NoConnector` the class methods from vLLM's connector base class.
 
-    Those of `MultiConnector` would look for a list of members in the engine's configuration, which has none.
+    `MultiConnector`'s versions would look for a member list in the engine's configuration, which has none.
     """
     connector_base = MultiConnector.__bases__[0]
     for name, member in vars(connector_base).items():

@@ -1,4 +1,4 @@
-"""The removal of Hearth from the configuration of an engine in which it cannot run.
+"""Removal of Hearth from an engine's configuration, if it cannot run in that engine.
 
 Such an engine has only its own connectors, so it loses no capability. No part of the adapter runs in it, and the process that has
 created the configuration therefore reports the cause (INV-VISIBLE).
@@ -23,7 +23,9 @@ REFUSAL = re.compile("connector|kv.transfer", re.IGNORECASE)
 """Matches the errors in which vLLM refuses a connector. It has no type for them."""
 
 reporters: list[ProblemReporter] = []
-"""The reporters of the engines that this process has configured without Hearth. A reporter ends with its last reference."""
+"""Reporters for the engines that this process has configured without Hearth. A reporter stops when its last reference is
+dropped.
+"""
 
 
 def watch_configuration() -> None:
@@ -69,7 +71,7 @@ def _create_config(create: Callable[..., Any], self: Any, *args: Any, **kwargs: 
 
     vars(self).update(flags)
     self.kv_transfer_config = _without_hearth(transfer, keeps_host_cache=keeps_host_cache)
-    # If vLLM refuses this configuration too, the cause is not Hearth, and the error ends the engine.
+    # If vLLM refuses this configuration too, the cause is not Hearth, and the error terminates the engine.
     config = create(self, *args, **kwargs)
     if refusal:
         with guard:
@@ -113,13 +115,13 @@ def _without_hearth(transfer: Any, *, keeps_host_cache: bool) -> Any:
 
 
 def without_hearth_tiers(options: dict[str, Any]) -> dict[str, Any]:
-    """Returns a copy of the options of an `OffloadingConnector` in which `secondary_tiers` has no `HearthTier`."""
+    """Returns a copy of the `OffloadingConnector` options in which `secondary_tiers` has no `HearthTier`."""
     tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") != "HearthTier"]
     return options | {"secondary_tiers": tiers}
 
 
 def _report(guard: Guard, config: Any, transfer: Any, ours: Connector) -> None:
-    """Reports the problem of `guard` under the names that the engine would have had with the connector `ours` of `transfer`."""
+    """Reports the problem in `guard` under the names that the engine would have had with the connector `ours` in `transfer`."""
     named = copy(config)
     named.kv_transfer_config = transfer
     reporters.append(ProblemReporter(lambda: names_of(named, ours.get("kv_connector_extra_config", {}))))

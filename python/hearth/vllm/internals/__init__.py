@@ -1,6 +1,7 @@
-"""What the integration uses of vLLM beyond its interfaces for connectors and tiers, and all differences between its releases.
+"""The vLLM internals that the integration uses beyond the connector and tier interfaces, and all differences between vLLM
+releases.
 
-To support a new release, start here. The other modules import only those interfaces, and the classes of their arguments.
-An interface is selected by what exists, because the version of a nightly build says nothing about its code. If the newer
-name is missing, the older one is required, so that a further renaming raises an error.
+To support a new release, start here. The other modules import only those interfaces, and their argument classes. An interface
+is selected by what exists, because a nightly build's version does not identify its code. If the newer name is missing, the
+older one is required, so that another rename raises an error.
 """

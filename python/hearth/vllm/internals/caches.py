@@ -1,4 +1,4 @@
-"""How vLLM describes its cache: the groups of layers, their kinds and their lengths."""
+"""How vLLM describes its cache: the layer groups, their types and their lengths."""
 
 from math import ceil
 
@@ -13,21 +13,23 @@ from ...engine.interface import InterfaceError
 from ...engine.segments import Window
 
 HAS_GROUP_MANAGERS = hasattr(kv_cache_interface, "KVCacheGroup")
-"""Whether the manager of a group of layers states which tokens they attend to. Earlier releases state it in the `KVCacheSpec`."""
+"""Whether a layer group's manager specifies which tokens the layers attend to. Earlier releases specify it in the
+`KVCacheSpec`.
+"""
 SLIDING_KINDS = {"SlidingWindowSpec", "SlidingWindowMLASpec", "SlidingWindowManager", "DFlashSlidingWindowManager"}
 CHUNKED_KINDS = {"ChunkedLocalAttentionSpec", "ChunkedLocalAttentionManager"}
 STATE_KINDS = {"MambaSpec", "MambaManager"}
 FULL_SPECS = {"FullAttentionSpec", "MLAAttentionSpec", "HiddenStateCacheSpec", "RSWASpec", "SinkFullAttentionSpec"}
 FULL_MANAGERS = {"FullAttentionManager", "RSWAManager", "SinkFullAttentionManager"}
 KNOWN_KINDS = SLIDING_KINDS | CHUNKED_KINDS | STATE_KINDS | FULL_SPECS | FULL_MANAGERS
-"""The kinds of caches whose use of pages is known: the classes of their descriptions, and since 0.35 of their managers."""
+"""The cache types whose page usage is known: their spec classes and, since 0.35, their manager classes."""
 
 
 def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
-    """Returns the number of a prompt's tokens that one page number stands for in a group of layers.
+    """Returns how many prompt tokens one page number covers in a layer group.
 
-    A *group* consists of layers with the same kind of cache, which share their page numbers. With decode context parallelism,
-    these tokens are divided among the ranks, each of which has a page with that number.
+    A *group* consists of layers with the same cache type, which share their page numbers. With decode context parallelism,
+    these tokens are divided among the ranks, which each have a page with that number.
     """
     layers = cache.kv_cache_groups[group]
     description = layers if HAS_GROUP_MANAGERS else layers.kv_cache_spec
@@ -38,9 +40,9 @@ def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
 
 
 def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
-    """Returns the number of tokens by which each of a request's `block_hashes` advances, which may be less than a page.
+    """Returns how many tokens each entry in a request's `block_hashes` advances by, which may be less than a page.
 
-    Since 0.32, the description of the cache has this number.
+    Since 0.32, the cache configuration has this number.
     """
     if hasattr(cache, "hash_block_size"):
         return cache.hash_block_size
@@ -51,14 +53,14 @@ def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
 def match_tokens(cache: KVCacheConfig) -> int | None:
     """Returns the length at whose multiples the engine can continue a prompt; `None` if that is a whole block.
 
-    With `--prefix-match-unit`, a model with states continues within a page. The description of the cache has had this length
-    as long as that of the hashes.
+    With `--prefix-match-unit`, a model with states continues within a page. The cache configuration gained this length in the
+    same release as the hash length.
     """
     return cache.cache_hit_alignment_tokens if hasattr(cache, "hash_block_size") else None
 
 
 def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
-    """Returns the greatest number of pages that one request needs in a group of layers while it is computed."""
+    """Returns the maximum page count that one request needs in a layer group while it is computed."""
     layers = cache.kv_cache_groups[group]
     if HAS_GROUP_MANAGERS:
         return layers.max_allocated_blocks_per_request(config)
@@ -66,15 +68,15 @@ def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> i
 
 
 def has_state(cache: KVCacheConfig, group: int) -> bool:
-    """Returns whether the layers of a group have a state, such as Mamba's, and no cache for each token."""
+    """Returns whether a group's layers have a state, such as Mamba's, instead of a per-token cache."""
     # A pipeline stage may have no layer of the group, but still knows its kind.
     return bool(_kinds_of(cache, group) & STATE_KINDS)
 
 
 def has_all_pages(cache: KVCacheConfig) -> bool:
-    """Returns whether the model has a single group of layers that all attend to all tokens.
+    """Returns whether the model has a single layer group whose layers all attend to all tokens.
 
-    A request then keeps a page for each of its tokens, so the engine can continue it after any of them.
+    A request then keeps the pages for all its tokens, so the engine can continue it after any token.
     """
     if len(cache.kv_cache_groups) != 1:
         return False
@@ -84,10 +86,10 @@ def has_all_pages(cache: KVCacheConfig) -> bool:
 
 
 def begins_with_full_attention(cache: KVCacheConfig) -> bool:
-    """Returns whether the model has a single group of layers, whose first layer attends to all tokens.
+    """Returns whether the model has a single layer group, whose first layer attends to all tokens.
 
-    Use this instead of `has_all_pages` where the scheduler and the workers must agree. Before 0.35, the scheduler knows only the
-    first layer of a group with different layers.
+    Use this instead of `has_all_pages` where the scheduler and the workers must agree. Before 0.35, the scheduler knows only
+    the first layer in a group with different layers.
     """
     if HAS_GROUP_MANAGERS:
         return has_all_pages(cache)
@@ -95,12 +97,12 @@ def begins_with_full_attention(cache: KVCacheConfig) -> bool:
 
 
 def _is_full_attention(spec: KVCacheSpec) -> bool:
-    """Returns whether vLLM's description of a layer's cache is exactly that of full or latent attention, and not a subclass."""
+    """Returns whether a layer's vLLM cache spec is exactly the full or latent attention spec, and not a subclass."""
     return type(spec) in (kv_cache_interface.FullAttentionSpec, MLAAttentionSpec)
 
 
 def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
-    """Returns vLLM's descriptions of the caches in a group of layers. A group may combine layers with different ones."""
+    """Returns vLLM's cache specs for a layer group. A group may combine layers with different specs."""
     layers = cache.kv_cache_groups[group]
     if HAS_GROUP_MANAGERS:
         return list(layers.kv_cache_specs.values())
@@ -110,11 +112,11 @@ def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
 
 
 def check_kind(cache: KVCacheConfig, group: int) -> None:
-    """Checks that the connector knows a group's kind of cache. With an unknown kind, the engine might overwrite saved pages,
-    or need more than these pages to continue a prompt.
+    """Checks that the connector knows a group's cache type. With an unknown type, the engine might overwrite saved pages, or
+    need more than these pages to continue a prompt.
 
     Raises:
-        InterfaceError: The kind of cache is unknown.
+        InterfaceError: The cache type is unknown.
     """
     unknown_kinds = _kinds_of(cache, group) - KNOWN_KINDS
     if unknown_kinds:
@@ -143,31 +145,31 @@ def window_of(cache: KVCacheConfig, group: int) -> Window | None:
 
 
 def is_draft_window(cache: KVCacheConfig, group: int) -> bool:
-    """Returns whether a group has the window of a draft model that reads it only after the last token of a prompt."""
+    """Returns whether a group holds a draft model's window, which that model reads only after the last prompt token."""
     return "DFlashSlidingWindowManager" in _kinds_of(cache, group)
 
 
 def _kinds_of(cache: KVCacheConfig, group: int) -> set[str]:
-    """Returns the names of the classes that determine how a group of layers uses its pages."""
+    """Returns the names of the classes that determine how a layer group uses its pages."""
     if HAS_GROUP_MANAGERS:
         return {cache.kv_cache_groups[group].manager_cls.__name__}
     return {type(spec).__name__ for spec in layer_specs(cache, group)}
 
 
 def stops_at_pages_after_partial_hits() -> bool:
-    """Returns whether `keep_snapshot` is safe for a request that continues within the page of a state.
+    """Returns whether `keep_snapshot` is safe for a request that continues within a state's page.
 
-    vLLM 0.32 would end a step of that request within a later page, and could take its state for that at the end of the page.
+    vLLM 0.32 would end that request's step within a later page, and could mistake its state for the end-of-page state.
     """
     return hasattr(MambaManager, "prepare_prefill_checkpoint")
 
 
 def computed_tokens_min(cache: KVCacheConfig) -> int:
-    """Returns the number of tokens at the end of a prompt that must not be loaded, because the engine has to compute them.
+    """Returns how many trailing prompt tokens must not be loaded, because the engine has to compute them.
 
-    That is usually 1, because the next token is predicted while the last one is computed. It is 2 if layers with a state have to
-    give reproducible results (`VLLM_BATCH_INVARIANT`), because a single token would run on the kernels for decoding, which round
-    differently. vLLM applies that limit to hits in its own cache, but not to connectors.
+    That is usually 1, because the next token is predicted while the last one is computed. It is 2 if layers with a state have
+    to give reproducible results (`VLLM_BATCH_INVARIANT`), because a single token would run on the decode kernels, which round
+    differently. vLLM applies that limit to hits in its prefix cache, but not to connectors.
     """
     if not HAS_GROUP_MANAGERS:
         return 1
@@ -182,7 +184,7 @@ def computed_tokens_min(cache: KVCacheConfig) -> int:
 
 
 def stores_states(config: VllmConfig) -> bool:
-    """Returns whether the engine keeps the states of layers such as Mamba's at the ends of blocks. Since 0.35, all do."""
+    """Returns whether the engine keeps layer states, such as Mamba's, at block boundaries. Since 0.35, all engines do."""
     if HAS_GROUP_MANAGERS and not hasattr(config.cache_config, "mamba_cache_mode"):
         return True
     return config.cache_config.mamba_cache_mode == "align"
@@ -195,5 +197,5 @@ def root_hash() -> bytes:
 
 
 def event_block_tokens(config: VllmConfig) -> int:
-    """Returns the tokens in a block of the KV events. It is 0 until vLLM has constructed its scheduler."""
+    """Returns the token count per KV event block. It is 0 until vLLM has constructed its scheduler."""
     return config.cache_config.effective_attention_block_size or 0

@@ -1,4 +1,4 @@
-"""The release of vLLM, and what its settings imply."""
+"""The vLLM release, and what its settings imply."""
 
 from importlib.util import find_spec
 
@@ -16,7 +16,7 @@ WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 
 
 def check_release() -> None:
-    """Logs a warning if this release of vLLM is untested."""
+    """Logs a warning if this vLLM release is untested."""
     report_untested("vLLM", vllm.__version__, TESTED)
 
 
@@ -32,16 +32,17 @@ def model_runner(config: VllmConfig) -> int:
 
 
 def hash_lookahead_tokens(config: VllmConfig) -> int:
-    """Returns how many tokens after the end of a block are included in its hash.
+    """Returns how many tokens after a block are included in its hash.
 
     Since 0.35, vLLM includes the tokens that a draft model for speculative decoding reads ahead. Earlier releases include none.
     """
-    # A wrong default would affect only the router's predictions. `dropped_blocks` requires the name where answers depend on it.
+    # A wrong default would affect only the router's predictions. `dropped_blocks` requires the name where outputs depend on
+    # it.
     return getattr(config, "num_hash_lookahead_tokens", 0)
 
 
 def dropped_blocks(config: VllmConfig) -> int:
-    """Returns the number of blocks at the end of a stored prefix that must be computed instead of loaded: 0 or 1.
+    """Returns how many trailing blocks in a stored prefix must be computed instead of loaded: 0 or 1.
 
     With speculative decoding such as EAGLE, the draft model's cache in a block depends on the token after the block, which may
     differ in this prompt. Since 0.35 no block is dropped, because hashes include that token.
@@ -56,7 +57,7 @@ def dropped_blocks(config: VllmConfig) -> int:
 
 
 def takes_all_device_memory(config: VllmConfig) -> bool:
-    """Returns whether vLLM gives its cache all memory of the device that its own steps do not need.
+    """Returns whether vLLM gives its cache all device memory that its own steps do not need.
 
     Releases without an extensible cache leave the memory beyond `--gpu-memory-utilization` free.
     """
@@ -66,7 +67,7 @@ def takes_all_device_memory(config: VllmConfig) -> bool:
 
 
 def has_draft_model(config: VllmConfig) -> bool:
-    """Returns whether the engine uses speculative decoding with a draft model, which has KV caches of its own."""
+    """Returns whether the engine uses speculative decoding with a draft model, which has its own KV caches."""
     speculative = config.speculative_config
     return speculative is not None and speculative.method not in WITHOUT_DRAFT_MODEL
 
@@ -77,7 +78,7 @@ def numbers_media(config: VllmConfig) -> bool:
 
 
 def mark_as_offloading(connector: str) -> None:
-    """Adds a connector to those from which the frontend expects no prompts of prefill engines."""
+    """Adds a connector to those from which the frontend expects no prompts from prefill engines."""
     VLLM_TOKEN_INPUTS.check()
     from vllm.renderers import online_renderer
 

@@ -1,4 +1,4 @@
-"""The objects, classes and modules of vLLM whose functions the adapter wraps."""
+"""The vLLM objects, classes and modules whose functions the adapter wraps."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from ...engine.interface import find_caller
 
 
 def running_core() -> Any:
-    """Returns the `EngineCore` among the callers of this function; `None` if there is none.
+    """Returns the `EngineCore` among this function's callers; `None` if there is none.
 
     That object owns vLLM's scheduler and workers. vLLM does not pass it to connectors, but creates them while it constructs the
     core, so a connector's constructor finds it on the call stack.
@@ -24,7 +24,7 @@ def running_worker() -> Any:
 
 
 def is_stepped_by_caller(core: Any) -> bool:
-    """Returns whether an `EngineCore` has no loop of its own, and runs steps only while its caller waits for a request."""
+    """Returns whether an `EngineCore` does not run its own loop, and runs steps only while its caller waits for a request."""
     from vllm.v1.engine.core import EngineCoreProc
 
     return not isinstance(core, EngineCoreProc)
@@ -38,7 +38,7 @@ def creating_scheduler() -> Any:
 
 
 def model_in_process(core: Any) -> Any:
-    """Returns the model of an `EngineCore` if a trainer in the engine's process can call it directly; otherwise `None`."""
+    """Returns an `EngineCore`'s model if a trainer in the engine's process can call it directly; otherwise `None`."""
     from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
     executor = core.model_executor
@@ -46,14 +46,14 @@ def model_in_process(core: Any) -> Any:
 
 
 def cpu_linear_module() -> Any:
-    """Returns the module in which vLLM for CPUs looks up the function that prepares the weights of a linear layer."""
+    """Returns the module in which vLLM's CPU backend looks up the function that prepares a linear layer's weights."""
     from vllm.model_executor.layers import utils
 
     return utils
 
 
 def frontend_classes() -> tuple[Any, Any]:
-    """Returns the class that processes the media of a prompt, and the class that builds a request from the result."""
+    """Returns the class that processes a prompt's media, and the class that builds a request from the result."""
     from vllm.renderers.base import BaseRenderer
     from vllm.v1.engine.input_processor import InputProcessor
 

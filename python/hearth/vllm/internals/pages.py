@@ -1,4 +1,4 @@
-"""The pages of requests, and those in vLLM's own cache."""
+"""Request pages, and pages in vLLM's prefix cache."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,13 +11,15 @@ if TYPE_CHECKING:
 
 
 def is_cached_page(manager: "KVCacheManager", group: int, page: int, prefix_hash: bytes) -> bool:
-    """Returns whether vLLM's own cache has a page of a group under this hash. vLLM removes the hash when it reuses the page."""
+    """Returns whether vLLM's prefix cache holds a group's page under this hash. vLLM removes the hash when it reuses the
+    page.
+    """
     key = kv_cache_utils.make_block_hash_with_group_id(prefix_hash, group)
     return bool(manager.block_pool.cached_block_hash_to_block.contain(key, page))
 
 
 def cached_pages(manager: "KVCacheManager", groups: list[int], prefix_hash: bytes) -> dict[int, int]:
-    """Returns the page of each group that vLLM's own cache has under a hash. All have the number 0 if one is missing."""
+    """Returns each group's page that vLLM's prefix cache holds under a hash. If one is missing, all page numbers are 0."""
     blocks = manager.block_pool.get_cached_block(prefix_hash, groups)
     if blocks is None:
         return dict.fromkeys(groups, 0)
@@ -25,14 +27,14 @@ def cached_pages(manager: "KVCacheManager", groups: list[int], prefix_hash: byte
 
 
 class PageNumbers(Protocol):
-    """The pages of a request in one group of layers."""
+    """A request's pages in one layer group."""
 
     def __getitem__(self, positions: slice, /) -> list[int]: ...
 
 
 @dataclass(frozen=True)
 class CachedPageNumbers:
-    """The whole pages that vLLM's own cache has under the hashes of a prompt. A missing page has the number 0."""
+    """The whole pages that vLLM's prefix cache holds under a prompt's hashes. A missing page has the number 0."""
 
     manager: "KVCacheManager"
     group: int

@@ -1,4 +1,4 @@
-"""The queues of vLLM's scheduler, and the steps of its core. Only a control call may move a request between the queues."""
+"""vLLM's scheduler queues and engine core steps. Only a control call may move a request between the queues."""
 
 import time
 from functools import partial
@@ -16,8 +16,8 @@ EMPTY_STEP_SECONDS = 0.001
 
 
 def load_of(scheduler: Any, block_tokens: int) -> EngineUtilization | None:
-    """Returns the requests in a scheduler; `None` if it is not constructed yet or has ended. Any thread may call this."""
-    # If a release lacks this name, the router treats the load as unknown, and no answer changes.
+    """Returns a scheduler's utilization; `None` if it is not constructed yet or has shut down. Any thread may call this."""
+    # If a release does not have this name, the router treats the utilization as unknown, and no model output changes.
     if not hasattr(scheduler, "requests"):
         return None
     # The interpreter copies a dictionary in one step, so the scheduler's thread cannot change it meanwhile.
@@ -38,13 +38,13 @@ def holds_pages_for_connector(scheduler: Any) -> bool:
     if scheduler.processed_step_seq < scheduler.sched_step_seq:
         return True
     loading = {request.request_id for request in scheduler.kv_holding_waiting if is_loading(request)}
-    # An aborted request also keeps its pages until its load has ended.
+    # An aborted request also keeps its pages until its load has finished.
     waits_for_workers = loading - scheduler.finished_recving_kv_req_ids or scheduler.has_finished_requests()
     return bool(waits_for_workers and scheduler.connector.has_pending_push_work())
 
 
 def requeue_loaded_requests(scheduler: Any) -> list[Request]:
-    """Frees the pages of the requests whose loads have ended and that do not run yet. Returns these requests.
+    """Frees the pages held by requests whose loads have finished and that are not running yet. Returns these requests.
 
     They then wait as they did before their loads. vLLM itself can preempt only running requests.
     """
@@ -60,9 +60,9 @@ def requeue_loaded_requests(scheduler: Any) -> list[Request]:
 
 
 def _requeue_loaded_request(scheduler: Any, request: Request) -> bool:
-    """Adds the pages of a request to vLLM's cache, frees them, and lets the request wait as it did before its load.
+    """Adds a request's pages to vLLM's cache, frees them, and lets the request wait as it did before its load.
 
-    The request must not run yet. Returns false, and changes nothing, if its load has not ended.
+    The request must not be running yet. Returns false, and changes nothing, if its load has not finished.
     """
     is_ready = scheduler._handle_blocked_waiting_request(request)
     if not is_ready:
@@ -71,7 +71,8 @@ def _requeue_loaded_request(scheduler: Any, request: Request) -> bool:
     request.num_computed_tokens = 0
     scheduler.kv_holding_waiting.remove_request(request)
     scheduler.waiting.prepend_request(request)
-    # The start has checked that a release without one of the two optional methods also lacks their records (`VLLM_RESETS`).
+    # Startup has checked that a release without one of the two optional methods does not have their records either
+    # (`VLLM_RESETS`).
     if hasattr(scheduler, "_set_kv_fetch_stage"):
         scheduler._set_kv_fetch_stage(request, None)
     # The pages that vLLM has reserved for the rest of the prompt could block the request's next load. Newer releases record
@@ -85,7 +86,7 @@ def _requeue_loaded_request(scheduler: Any, request: Request) -> bool:
 class EmptySteps:
     """A context in which an `EngineCore` is paused, so that its steps compute nothing new and only collect results.
 
-    The engine's own loop still gets the outputs and the errors of these steps.
+    The engine's own loop still gets these steps' outputs and errors.
     """
 
     def __init__(self, core: Any) -> None:
@@ -122,7 +123,7 @@ class EmptySteps:
         time.sleep(EMPTY_STEP_SECONDS)
 
     def _deliver(self, result: Any, next_step: Any) -> tuple[Any, bool]:
-        """Takes the place of one step of the engine, and returns the outputs of an earlier one or raises its error."""
+        """Replaces one engine step, and returns an earlier step's outputs or raises its error."""
         self._core.step_fn = next_step
         if isinstance(result, Exception):
             raise result

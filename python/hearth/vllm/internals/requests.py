@@ -1,4 +1,4 @@
-"""The fields of vLLM's requests, and of the jobs of its tiers."""
+"""Accessors for fields in vLLM's requests and tier jobs."""
 
 import inspect
 from typing import TYPE_CHECKING, Any
@@ -16,15 +16,15 @@ if TYPE_CHECKING:
 
 
 def is_loading(request: Request) -> bool:
-    """Returns whether vLLM holds a request back until its load has ended.
+    """Returns whether vLLM holds a request back until its load has finished.
 
-    When the wait is over, vLLM has added the loaded pages to its own cache, where other requests find them.
+    When the wait is over, vLLM has added the loaded pages to its prefix cache, where other requests find them.
     """
     return bool(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
 
 
 def may_get_wrong_hashes(request: Request) -> bool:
-    """Returns whether vLLM may cache the blocks of a request under the hashes of other tokens (INV-SAME).
+    """Returns whether vLLM may cache a request's blocks under other tokens' hashes (INV-SAME).
 
     Each part of a streamed input replaces the last sampled token. vLLM 0.31 keeps the hash of a block that this token has
     completed, and derives all later hashes from it.
@@ -33,7 +33,7 @@ def may_get_wrong_hashes(request: Request) -> bool:
 
 
 def omits_last_state(request: Request, hash_tokens: int) -> bool:
-    """Returns whether vLLM keeps no state from which a repetition of a prompt could continue.
+    """Returns whether vLLM keeps no state from which a repeated prompt could continue.
 
     If a prompt ends with a whole block, vLLM 0.31 keeps only the state after its last token, which a repetition has to compute.
     """
@@ -41,7 +41,8 @@ def omits_last_state(request: Request, hash_tokens: int) -> bool:
 
 
 def keep_snapshot(request: Request, tokens: int) -> None:
-    """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its own cache, for other requests.
+    """Makes vLLM keep the windows and states that a request has after `tokens` tokens in its prefix cache, for other
+    requests.
 
     By default, vLLM keeps only those at the end of the prompt.
     """
@@ -49,17 +50,17 @@ def keep_snapshot(request: Request, tokens: int) -> None:
 
 
 def kept_snapshot(request: Request) -> int:
-    """Returns the position of `keep_snapshot`. Before it asks a connector about a request, vLLM sets that position to where the
-    prompt leaves its own cache, or to 0.
+    """Returns the position set by `keep_snapshot`. Before it asks a connector about a request, vLLM sets that position to
+    where the prompt diverges from its prefix cache, or to 0.
     """
     return request.shared_prefix_boundary
 
 
 def hints_of(request: "Request | ReqContext") -> Envelope | None:
-    """Returns the envelope with the hints of a request; `None` if it has none.
+    """Returns a request's hint envelope; `None` if it has none.
 
-    A caller of vLLM's HTTP interfaces cannot set the field `kv_hints`, and passes the envelope in `kv_transfer_params`. Dynamo
-    names it `kv_hint` there.
+    A vLLM HTTP client cannot set the `kv_hints` field, and passes the envelope in `kv_transfer_params`. Dynamo names it
+    `kv_hint` there.
     """
     if request.kv_hints:
         return request.kv_hints
@@ -69,7 +70,7 @@ def hints_of(request: "Request | ReqContext") -> Envelope | None:
 
 
 def has_remote_prefill(request: Any) -> bool:
-    """Returns whether another engine has computed the prompt of a request, and holds its blocks for this one to fetch."""
+    """Returns whether another engine has computed a request's prompt, and holds its blocks for this one to fetch."""
     parameters = request.kv_transfer_params or {}
     return bool(parameters.get("do_remote_prefill"))
 
@@ -84,7 +85,7 @@ def must_skip_store(request: Request) -> bool:
 
 
 def claim_chunks(job: "TransferJob") -> bool:
-    """Makes vLLM allocate the host memory into which the tier loads the chunks of `job`. Returns whether that succeeded.
+    """Makes vLLM allocate the host memory into which the tier loads `job`'s chunks. Returns whether that succeeded.
 
     Before 0.36, vLLM has allocated the memory before it submits the job.
     """

@@ -1,7 +1,7 @@
-"""The limit of loads in an engine whose answers list the experts that a mixture-of-experts model has chosen for each token.
+"""The load limit for an engine whose responses list the experts that a mixture-of-experts model has chosen for each token.
 
 vLLM has that list only for tokens that it has computed. A request may declare that it needs none for its first tokens, with
-`routed_experts_prompt_start`. vLLM refuses a longer load as a whole, so the connector has to offer no more than that.
+`routed_experts_prompt_start`. vLLM refuses a longer load entirely, so the connector has to offer no more than that.
 """
 
 import logging
@@ -20,7 +20,7 @@ log = logging.getLogger("hearth")
 def limit_of_loads(config: VllmConfig) -> Callable[[Request], int] | None:
     """Returns a function that returns up to which token a request may load; `None` if the engine returns no routed experts.
 
-    The caller must be the constructor of a connector.
+    The caller must be a connector's constructor.
     """
     if not config.aux_output_config.enabled:
         return None

@@ -1,4 +1,4 @@
-"""The ranks, the experts and the parameters of a worker."""
+"""A worker's ranks, experts and parameters."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -14,15 +14,15 @@ from ...patches.table import VLLM_OFFLOADED_WEIGHTS
 
 
 def ignores_failed_experts(config: VllmConfig) -> bool:
-    """Returns whether the calling worker would complete a step although another rank with experts of the model has failed.
+    """Returns whether the calling worker would complete a step although another rank that holds experts has failed.
 
-    This concerns mixture-of-experts models with fault tolerance. The pages of such a step are wrong, but vLLM raises an error
+    This applies to mixture-of-experts models with fault tolerance. Such a step's pages are wrong, but vLLM raises an error
     only when it reads the step's output. So the connector has to call `have_experts_failed` before it saves them.
 
     Raises:
         InterfaceError: The worker cannot report such a failure.
     """
-    # Such an engine has no experts on other data-parallel ranks, and may lack the object that `_expert_exchange` returns.
+    # Such an engine has no experts on other data-parallel ranks, and may not have the object that `_expert_exchange` returns.
     if config.parallel_config.data_parallel_size == 1 or not config.model_config.is_moe:
         return False
     exchange = _expert_exchange()
@@ -47,7 +47,7 @@ def _expert_exchange() -> Any:
 
 @dataclass(frozen=True)
 class ParallelRanks:
-    """The position of a worker in its engine. The pairs have its rank and the number of ranks."""
+    """A worker's position in its engine. Each pair holds its rank and the rank count."""
 
     tensor: tuple[int, int]
     pipeline: tuple[int, int]
@@ -55,7 +55,7 @@ class ParallelRanks:
 
 
 def ranks_of_worker(config: VllmConfig) -> ParallelRanks:
-    """Returns the ranks of the calling worker."""
+    """Returns the calling worker's ranks."""
     tensor_group = get_tp_group()
     pipeline_group = get_pp_group()
     prefill_context_rank = 0
@@ -69,18 +69,18 @@ def ranks_of_worker(config: VllmConfig) -> ParallelRanks:
 
 
 def attention_backends(config: VllmConfig) -> set[str]:
-    """Returns the names of the attention backends of the calling worker."""
+    """Returns the calling worker's attention backend names."""
     layers = config.compilation_config.static_forward_context.values()
     return {layer.get_attn_backend().__name__ for layer in layers if isinstance(layer, AttentionLayerBase)}
 
 
 def models_of_worker(worker: Any) -> torch.nn.Module:
-    """Returns a module that contains the model of a worker, and its draft model if it has one."""
+    """Returns a module that contains a worker's model, and its draft model if it has one."""
     return torch.nn.ModuleDict({"target": worker.get_model(), "draft": worker.get_draft_model()})
 
 
 def partitions_of(parameter: torch.Tensor) -> list[torch.Tensor]:
-    """Returns the tensors that have the values of a parameter. Some quantization methods keep them in several."""
+    """Returns the tensors that hold a parameter's values. Some quantization methods keep them in several."""
     from vllm.model_executor.parameter import SharedWeightParameter
 
     if isinstance(parameter, SharedWeightParameter):
@@ -89,7 +89,7 @@ def partitions_of(parameter: torch.Tensor) -> list[torch.Tensor]:
 
 
 def offloaded_parameters() -> list[torch.Tensor]:
-    """Returns the parameters of this worker that are in host memory, and that vLLM prefetches during each step."""
+    """Returns this worker's parameters that are in host memory, and that vLLM prefetches during each step."""
     from vllm.model_executor.offloader import PrefetchOffloader, get_offloader
 
     VLLM_OFFLOADED_WEIGHTS.check()
@@ -100,7 +100,7 @@ def offloaded_parameters() -> list[torch.Tensor]:
 
 
 def balanced_experts(worker: Any) -> Iterator[tuple[str, Sequence[torch.Tensor], list[int]]]:
-    """Yields the fields of `MovableExperts` for each layer of a worker, if the engine has `--enable-eplb`."""
+    """Yields the `MovableExperts` fields for each layer on a worker, if the engine has `--enable-eplb`."""
     if not worker.parallel_config.enable_eplb or worker.model_runner.eplb_state is None:
         return
     for state in worker.model_runner.eplb_state.model_states.values():

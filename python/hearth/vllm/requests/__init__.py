@@ -1,1 +1,1 @@
-"""The inputs of a request that need care with a store, and the properties that vLLM's hashes do not cover."""
+"""Request inputs that need care with a store, and the properties that vLLM's hashes do not cover."""

@@ -1,7 +1,7 @@
-"""Identification of LoRA adapters, whose blocks have the adapter's id as a prefix of their keys.
+"""Identification of LoRA adapters, whose blocks have the adapter's id as their key prefix.
 
-vLLM's own hashes include only the name and the path of an adapter. After the adapter at a path was replaced, it is unknown
-which version a block was computed with: vLLM reads the files again at any time, and its own cache keeps blocks of the old
+vLLM's own hashes include only an adapter's name and path. After the adapter at a path was replaced, it is unknown which
+version a block was computed with: vLLM reads the files again at any time, and its prefix cache keeps blocks from the old
 version. From then on, the path has a random id, and the engine shares its blocks with no other.
 """
 
@@ -29,7 +29,7 @@ class Adapter:
     """What this process knows about the adapter at one path."""
 
     version: tuple[tuple[str, int], ...] | None
-    """The time of the last change of each file in its folder; `None` if it has no folder."""
+    """The last change time for each file in the adapter's directory; `None` if it has no directory."""
     id: bytes = b""
     is_digest: bool = False
     """Whether `id` is the digest of its files."""
@@ -51,7 +51,7 @@ _ids_by_request: WeakKeyDictionary[Request, bytes] = WeakKeyDictionary()
 
 
 def adapter_of(request: Request) -> bytes:
-    """Returns the id of the request's LoRA adapter, which is the prefix of its keys; empty if the request has no adapter.
+    """Returns the request's LoRA adapter id, which is its key prefix; empty if the request has no adapter.
 
     The first call for a path reads the adapter's files. This never raises, because vLLM would exit.
     """
@@ -63,7 +63,7 @@ def adapter_of(request: Request) -> bytes:
 
 
 def has_adapter(request: Request, adapter: bytes) -> bool:
-    """Returns whether the LoRA adapter of a request still has the id `adapter`, which `adapter_of` has returned earlier.
+    """Returns whether a request's LoRA adapter still has the id `adapter`, which `adapter_of` has returned earlier.
 
     If it does not, the adapter may have been replaced, and the request's blocks must not be stored under that id.
     """
@@ -71,9 +71,9 @@ def has_adapter(request: Request, adapter: bytes) -> bool:
 
 
 def was_adapter_replaced(request: Request) -> bool:
-    """Checks the files of a request's LoRA adapter, and returns whether its id has changed since `adapter_of`.
+    """Checks a request's LoRA adapter files, and returns whether the adapter id has changed since `adapter_of`.
 
-    Call this between the computation of blocks and their storage, because the workers may read the files in any step.
+    Call this after blocks are computed and before they are stored, because the workers may read the files in any step.
     """
     if request.lora_request is None:
         return False
@@ -86,7 +86,7 @@ def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:
     This also digests the adapter's files, so that its first request does not have to. The adapter gets a new random id if its
     files cannot be identified or have changed during the load.
     """
-    # Without a folder, the workers first download the files.
+    # Without a directory, the workers first download the files.
     version_before_load = _version(lora.path)
     result = load()
     adapter = _identify(lora)
@@ -123,7 +123,7 @@ def _identify(lora: LoRARequest) -> Adapter:
     """Returns what is known about the adapter that vLLM's `lora` names, and records its number and its name in the engine.
 
     If that number has so far stood for another path, one of the two adapters gets a new random id, because the workers may
-    compute it with the weights of the other.
+    compute it with the other's weights.
     """
     former_path = _paths_by_number.get(lora.lora_int_id, lora.path)
     _paths_by_number[lora.lora_int_id] = lora.path
@@ -142,7 +142,7 @@ def _identify(lora: LoRARequest) -> Adapter:
 
 def _record_use(lora: LoRARequest) -> None:
     """Marks an adapter as the most recently used one for `list_adapters`, and drops the oldest beyond `REPORTED_ADAPTERS_MAX`."""
-    # A dictionary keeps the order of insertion, so only a new entry moves to the end.
+    # A dictionary keeps insertion order, so only a new entry moves to the end.
     _paths_by_name.pop(lora.name, None)
     _paths_by_name[lora.name] = lora.path
     if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
@@ -164,16 +164,16 @@ def _adapter_at(path: str) -> Adapter:
             adapter = Adapter(version, bytes.fromhex(digest), is_digest=True)
         _adapters[path] = adapter
     elif adapter.version != version:
-        # A new digest would be wrong, because the workers and vLLM's own cache may still have the former version.
+        # A new digest would be wrong, because the workers and vLLM's prefix cache may still have the previous version.
         adapter.version = version
         adapter.make_unknown()
     return adapter
 
 
 def _version(path: str) -> tuple[tuple[str, int], ...] | None:
-    """Returns a value that changes whenever a file in an adapter's folder does; `None` if the folder cannot be read.
+    """Returns a value that changes whenever a file in an adapter's directory does; `None` if the directory cannot be read.
 
-    The value has the name and the time of the last change of each file.
+    The value holds each file's name and last change time.
     """
     try:
         folder = Path(os.path.expanduser(path))

@@ -1,10 +1,10 @@
-"""The guards that keep vLLM's frontend from accepting the inputs of a decode engine because of Hearth (INV-HARMLESS).
+"""The guards that keep vLLM's frontend from accepting decode engine inputs because of Hearth (INV-HARMLESS).
 
-vLLM takes an engine with a connector for a decode engine, and trusts two inputs that Hearth does not need. With embeddings of
-images, any client could end the engine by a wrong shape. With `prompt_token_ids` in `kv_transfer_params`, it could replace the
-messages of a chat, and skip the chat template.
+vLLM treats any engine with a connector as a decode engine, and trusts two inputs that Hearth does not need. With image
+embeddings, any client could crash the engine by sending a wrong shape. With `prompt_token_ids` in `kv_transfer_params`, it
+could replace a chat's messages, and skip the chat template.
 
-*Source*: `VllmConfig._resolve_mm_embedding_inputs` of vLLM 0.32 and 0.36, and `renderers/online_renderer.py` of 0.36.
+*Source*: `VllmConfig._resolve_mm_embedding_inputs` in vLLM 0.32 and 0.36, and `renderers/online_renderer.py` in 0.36.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from .process_guards import EMBEDDING_INPUTS, TOKEN_INPUTS
 
 
 def hide_hearth_from_token_inputs() -> None:
-    """Adds Hearth's connector to those for which vLLM ignores the token ids of a client."""
+    """Adds Hearth's connector to those for which vLLM ignores a client's token ids."""
     with TOKEN_INPUTS:
         # A release without the flag accepts the ids with and without a connector.
         if exists(VLLM_TOKEN_INPUTS_FLAG):
@@ -49,7 +49,7 @@ def _resolve_without_hearth(resolve: Callable[[Any], None], self: Any) -> None:
 
 
 def is_only_consumer(transfer: Any) -> bool:
-    """Returns whether a connector of Hearth is the only one in a `KVTransferConfig` that loads blocks."""
+    """Returns whether a Hearth connector is the only one in a `KVTransferConfig` that loads blocks."""
     if transfer.kv_connector != "MultiConnector":
         return bool(transfer.kv_connector_module_path == "hearth.vllm")
     members = transfer.kv_connector_extra_config.get("connectors", ())

@@ -1,7 +1,8 @@
-"""The empty steps that release the last held saves of an engine without a loop of its own (docs/internals/correctness.md).
+"""The empty steps that release the last held saves in an engine that does not run its own loop
+(docs/internals/correctness.md).
 
-Only the plan of a later step releases a save. An engine in its own process runs that step by itself. With
-`VLLM_ENABLE_V1_MULTIPROCESSING=0`, the class `LLM` stops after the last token, and its prompts would stay in staging memory.
+Only a later step's plan releases a save. An engine in its own process runs that step by itself. With
+`VLLM_ENABLE_V1_MULTIPROCESSING=0`, the `LLM` class stops after the last token, and its prompts would stay in staging memory.
 """
 
 from collections.abc import Callable
@@ -17,7 +18,7 @@ from .held_saves import HeldSaves
 
 
 class FinalSteps:
-    """Runs empty steps after the last request of the engine that is being constructed, until no save is held."""
+    """Runs empty steps after the last request in the engine that is being constructed, until no save is held."""
 
     def __init__(self, held_saves: HeldSaves, reporter: EngineReporter) -> None:
         self._held_saves = held_saves
@@ -44,7 +45,8 @@ class FinalSteps:
             core = self._core
             if self._held_saves.is_empty or core.scheduler.has_unfinished_requests():
                 return
-            # The steps in flight end first. The next one saves what the ended requests have left, and another releases that.
+            # The steps in flight finish first. The next one saves what the finished requests have left, and another releases
+            # those saves.
             steps_max = 2 * (core.vllm_config.max_concurrent_batches + 1)
             with EmptySteps(core) as steps:
                 for _ in range(steps_max):

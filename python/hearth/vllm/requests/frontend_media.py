@@ -1,4 +1,4 @@
-"""The part of `media` in vLLM's frontend, which reports to the scheduler where the identifier of each item comes from."""
+"""The frontend side of `media`, which reports to the scheduler where each item's identifier comes from."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +12,7 @@ from .media import HASHED, HEADER, NAMED, CallerNames
 from .process_guards import MEDIA
 
 RECENT_HASHES_MAX = 1 << 15
-"""Limit of the items between their hashing and the start of their requests. Older ones count as named."""
+"""Maximum items that have been hashed but whose requests have not started. Older ones count as named."""
 
 
 class FrontendMedia:

@@ -1,4 +1,4 @@
-"""The saves that wait in the workers' staging memory until the output of their step has shown no NaN. Pure."""
+"""The saves that wait in the workers' staging memory until their step's output has shown no NaN. Pure."""
 
 from collections import deque
 from collections.abc import Callable
@@ -38,12 +38,12 @@ class HeldSaves:
         self._steps.append(UncheckedStep(number, scheduled, bool(requests), requests))
 
     def reject(self, is_affected: Callable[["Request"], bool]) -> None:
-        """Rejects the saves of some requests in all steps in flight, because each step reads the pages of the earlier ones."""
+        """Rejects the affected requests' saves in all steps in flight, because each step reads the earlier steps' pages."""
         for step in self._steps:
             step.requests = [request for request in step.requests if not is_affected(request)]
 
     def finish(self, scheduled: "SchedulerOutput", *, is_checked: bool) -> None:
-        """Accepts the remaining saves of a step if `is_checked`, and otherwise rejects them.
+        """Accepts a step's remaining saves if `is_checked`, and otherwise rejects them.
 
         Outputs arrive in order, so earlier steps without one have failed.
         """
@@ -57,7 +57,7 @@ class HeldSaves:
                 return
 
     def take_released(self) -> dict[int, set[str]]:
-        """Returns the requests with accepted saves, by the number of each step that has ended since the last call."""
+        """Returns the requests with accepted saves, by step number, for each step that has finished since the last call."""
         released = self._released
         self._released = {}
         return released

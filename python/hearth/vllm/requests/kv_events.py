@@ -1,4 +1,4 @@
-"""The KV events of vLLM's scheduler, which describe the cached blocks of requests: their way to the router, and to a port.
+"""KV event forwarding from vLLM's scheduler to the router and to a port. The events describe requests' cached blocks.
 
 vLLM's names are imported within guards, because an engine that cannot forward its events still shares blocks.
 """
@@ -15,14 +15,14 @@ from ...patches.wrapping import Patch, Patches
 from .process_guards import EVENTS_PORT, HOST_EVENTS
 
 REPLAY_PORT_OFFSET = 16
-"""Distance from the port of `hearth run --kv-events-port` to that of its replay."""
+"""Offset from the `hearth run --kv-events-port` port to its replay port."""
 
 
 def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: Callable[[], int]) -> None:
     """Makes a scheduler that is creating its connector record KV events, and pass them to `reporter`.
 
-    The scheduler creates its publisher and its cache after the connector. A publisher in the engine's configuration receives the
-    events too. An error becomes a problem of the engine.
+    The scheduler creates its publisher and its cache after the connector. A publisher in the engine's configuration receives
+    the events too. An error is reported as an engine problem.
     """
     guard = Guard("vLLM", consequence="does not report its prefix cache to the router")
     guard.report_to(reporter)
@@ -55,7 +55,7 @@ def forward_events(scheduler: Any, reporter: EngineReporter, read_block_tokens: 
 
 
 def record_host_events(config: Any) -> None:
-    """Makes the `OffloadingConnector` that is created from `config` record the KV events of its cache in host memory."""
+    """Makes the `OffloadingConnector` that is created from `config` record KV events for its host cache."""
     with HOST_EVENTS:
         from vllm.config import KVEventsConfig
 
@@ -64,7 +64,7 @@ def record_host_events(config: Any) -> None:
 
 
 def bind_events_port() -> None:
-    """Makes vLLM's publisher listen at the address of `hearth run --kv-events-port`.
+    """Makes vLLM's publisher listen at the `hearth run --kv-events-port` address.
 
     vLLM listens only on all interfaces, and connects to an endpoint with an address such as 127.0.0.1. It keeps doing so for the
     endpoints in a user's own configuration.

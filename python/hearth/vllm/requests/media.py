@@ -1,10 +1,10 @@
 """The distinction between media that vLLM has hashed and media that a caller has named (INV-SAME).
 
-vLLM hashes blocks with an identifier of each image, audio or video. A caller can choose it, with `uuid` or `mm_hashes`, and
+vLLM hashes blocks with an identifier for each image, audio or video. A caller can choose it, with `uuid` or `mm_hashes`, and
 can imitate a hash. vLLM then uses whatever it has cached under that name, even if the request has other content. A request
 therefore shares only the tokens before its first named item.
 
-Only the frontend knows where an identifier comes from, and passes that to the scheduler in a header of the request
+Only the frontend knows where an identifier comes from, and passes that to the scheduler in a request header
 (`frontend_media`). The identifiers stay unchanged, because routers and separate encoders rely on them.
 """
 
@@ -28,9 +28,9 @@ NAMED = "n"
 ALL_TOKENS = sys.maxsize
 """The result of `shared_tokens` for a request without named media."""
 NAME_BITS = 1 << 27
-"""Size of the filter of names, which takes 16 MiB. After a million names, it takes 0.7% of all hashes for names."""
+"""Size of the name filter, which takes 16 MiB. After a million names, it mistakes 0.7% of hashes for names."""
 NAMES_MAX = NAME_BITS // 20
-"""Number of names above which the filter is reported, because it takes 5% of all hashes for names."""
+"""Name count above which the filter is reported, because it then mistakes 5% of hashes for names."""
 DIGEST = re.compile("[0-9a-f]{64}")
 """Occurs in every identifier that vLLM derives from content. A name without it imitates none, and needs no space."""
 UNOBSERVED_FRONTEND = EngineProblem(
@@ -72,7 +72,7 @@ class CallerNames:
 
 
 class SharedTokens(NamedTuple):
-    """A result of `shared_tokens`, and the counts for which it is valid."""
+    """A `shared_tokens` result, and the counts for which it is valid."""
 
     tokens: int
     item_count: int
@@ -80,9 +80,9 @@ class SharedTokens(NamedTuple):
 
 
 _encoder_names = CallerNames()
-"""The names in the cache of the encoder, which serves the requests of all frontends."""
+"""The names in the encoder cache, which serves requests from all frontends."""
 _adapter_paths: dict[str, str] = {}
-"""The path of the first LoRA adapter that has used each prefix of identifiers."""
+"""The path of the first LoRA adapter that has used each identifier prefix."""
 _shared_tokens: WeakKeyDictionary["Request", SharedTokens] = WeakKeyDictionary()
 
 
@@ -103,9 +103,9 @@ def record_media(request: "Request", config: "VllmConfig", reporter: EngineRepor
 
 
 def shared_tokens(request: "Request") -> int:
-    """Returns the number of a request's leading tokens that may be loaded and saved, and records its names.
+    """Returns how many leading request tokens may be loaded and saved, and records the request's media names.
 
-    The number falls if another request uses the hash of one of its items as a name.
+    The count drops if another request uses one of this request's item hashes as a name.
     """
     # In a prompt that mixes tokens and embeddings, vLLM does not hash which of the two each position uses.
     if request.prompt_is_token_ids is not None:

@@ -1,8 +1,8 @@
-"""The count of NaN in the logits of each request, which a worker adds to the output of its steps (docs/internals/correctness.md).
+"""Per-request NaN counts in the logits, which a worker adds to its step outputs (docs/internals/correctness.md).
 
-vLLM counts only with `VLLM_COMPUTE_NANS_IN_LOGITS=1`. That variable would also reach the other engines of this process and of
-its children, so this module enables the count on one model runner. It also corrects the count in steps with draft tokens: vLLM
-counts for each row of logits, and reports row `i` for request `i`, although a request has a further row for each draft token.
+vLLM counts only with `VLLM_COMPUTE_NANS_IN_LOGITS=1`. That variable would also reach other engines in this process and its
+children, so this module enables the count on one model runner. It also corrects the count in steps with draft tokens: vLLM
+counts per logits row, and reports row `i` for request `i`, although a request has an additional row for each draft token.
 
 No hook waits for the device under asynchronous scheduling. `nan_reports` reads the counts in the scheduler, and stops all saves
 if they are missing.
@@ -25,7 +25,7 @@ _counting_runners: WeakSet[Any] = WeakSet()
 
 
 def enable_nan_counts(worker: Any) -> None:
-    """Makes a worker of vLLM count NaN in all later steps. Does nothing if it counts already, or if `worker` is `None`."""
+    """Makes a vLLM worker count NaN in all later steps. Does nothing if it counts already, or if `worker` is `None`."""
     with NAN_COUNTS:
         if worker is None or worker.model_runner in _counting_runners:
             return
@@ -81,8 +81,8 @@ def _sample_in_first_runner(runner: Any, sample_tokens: Callable[..., Any], *arg
 
 
 def _count_rows_with_nan(step: Any) -> torch.Tensor:
-    """Returns how many rows of logits have NaN, for each request in the `ExecuteModelState` of the first runner."""
-    # The maximum is NaN if any value is. Unlike `isnan`, it allocates no tensor of the size of the logits.
+    """Returns how many logits rows contain NaN, for each request in the first model runner's `ExecuteModelState`."""
+    # The maximum is NaN if any value is. Unlike `isnan`, it allocates no logits-sized tensor.
     row_counts = step.logits.amax(dim=-1).isnan().int()
     if step.spec_decode_metadata is None:
         return row_counts

@@ -1,6 +1,6 @@
-"""The scheduler's reaction to NaN in the logits of a request, which the workers count with `nan_counts`.
+"""How the scheduler handles NaN in a request's logits, which the workers count with `nan_counts`.
 
-vLLM keeps the blocks of such a request in its own cache, so its prompt becomes stale.
+vLLM keeps such a request's blocks in its prefix cache, so its prompt becomes stale.
 """
 
 import logging
@@ -50,7 +50,7 @@ class NanReports:
         self._scheduler = weakref.proxy(creating_scheduler())
 
     def check(self, step: SchedulerOutput, counts: dict[str, int]) -> None:
-        """Processes the counts of NaN that the output of a step has for its requests, before vLLM processes that output."""
+        """Processes the per-request NaN counts in a step's output, before vLLM processes that output."""
         if self.is_checking and not step.num_scheduled_tokens.keys() <= counts.keys():
             self._stop_checking()
         if any(counts.values()):

@@ -1,4 +1,4 @@
-"""The guards of the patches that belong to a whole process. Most run before there is a connector that could report them."""
+"""Guards for process-wide patches. Most run before there is a connector that could report them."""
 
 from ...engine.interface import Guard
 from ...engine.reports.problem_reporter import ProblemReporter

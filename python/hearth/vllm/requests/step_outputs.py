@@ -1,7 +1,7 @@
 """The arrival of each step's output in vLLM's scheduler.
 
-A connector does not learn to which step an output belongs, nor does it receive the output's counts of NaN. This module therefore
-wraps the method that passes the output of a step to vLLM's scheduler.
+A connector does not learn to which step an output belongs, nor does it receive the output's NaN counts. This module therefore
+wraps the method that passes a step's output to vLLM's scheduler.
 """
 
 from collections.abc import Callable
@@ -18,7 +18,7 @@ from ..internals.owners import creating_scheduler
 def observe_step_outputs(on_output: Callable[[SchedulerOutput, dict[str, int]], None], guard: Guard) -> Patches:
     """Makes the scheduler that is creating its connector call `on_output` within `guard`, before it processes an output.
 
-    The arguments are the step, and its counts of NaN by request.
+    The arguments are the step, and its NaN counts by request.
     """
 
     def observe(

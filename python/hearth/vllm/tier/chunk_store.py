@@ -1,4 +1,4 @@
-"""Transfers between vLLM's cache in host memory and Hearth, on behalf of `HearthTier`."""
+"""Transfers between vLLM's host cache and Hearth, on behalf of `HearthTier`."""
 
 import time
 from collections import Counter
@@ -48,7 +48,7 @@ from .offloading import current_request, has_other_stores
 
 @dataclass
 class TierRequest:
-    """A request in progress, of which vLLM's `ReqContext` has only the name."""
+    """A request in progress. vLLM's `ReqContext` has only its name."""
 
     request: Request
     hints: Hints
@@ -68,30 +68,30 @@ class TierRequest:
 
 @dataclass
 class TierTransfer:
-    """A job from vLLM, which consists of one or more jobs of the client."""
+    """A vLLM job, which consists of one or more client jobs."""
 
     job: TransferJob
     keys: list[OffloadKey]
     results: dict[OffloadKey, bool] = field(default_factory=dict)
-    """Whether each chunk was transferred, for the jobs of the client that have ended."""
+    """Whether each chunk was transferred, for the client jobs that have finished."""
 
 
 class TransferPart(NamedTuple):
-    """The chunks of a transfer that one job of the client has."""
+    """The chunks in a transfer that one client job handles."""
 
     transfer: TierTransfer
     keys: list[OffloadKey]
 
 
 class RequestedKeys(NamedTuple):
-    """The chunks of one request whose lookup starts at the end of the step."""
+    """One request's chunks whose lookup starts when the step ends."""
 
     context: ReqContext
     keys: list[OffloadKey]
 
 
 class RunningLookup(NamedTuple):
-    """A lookup of some chunks of one request."""
+    """A lookup for some of one request's chunks."""
 
     request: str
     keys: list[OffloadKey]
@@ -99,10 +99,10 @@ class RunningLookup(NamedTuple):
 
 
 class ChunkStore:
-    """Stores chunks from vLLM's cache in host memory, and loads them back.
+    """Stores chunks from vLLM's host cache, and loads them back.
 
-    vLLM calls the tier from its scheduler, so no method waits: calls submit jobs, and later calls process the completed
-    ones. Every job ends by its deadline, and its chunks in host memory belong to it until then.
+    vLLM calls the tier from its scheduler, so no method waits: calls submit jobs, and later calls process the completed ones.
+    Every job finishes by its deadline, and owns its chunks in host memory until then.
     """
 
     def __init__(
@@ -113,7 +113,9 @@ class ChunkStore:
         guard: Guard,
         control_calls: ControlCalls,
     ) -> None:
-        """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk. `guard` receives the errors of patches."""
+        """Creates the store over `chunks`, vLLM's host memory. *Shape*: (chunks, bytes per chunk). `guard` receives patch
+        errors.
+        """
         self._settings = settings
         self._control_calls = control_calls
         self._chunks = np.asarray(chunks)
@@ -144,7 +146,7 @@ class ChunkStore:
         cache = offloading_spec.config.cache
         groups = offloading_spec.config.groups
         self._tokens_per_hash = cache.tokens_per_hash
-        # Number of tokens per chunk of each group.
+        # Tokens per chunk, for each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
         self._block_tokens = max(group.tokens_per_block for group in groups)
 
@@ -198,7 +200,7 @@ class ChunkStore:
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         """Returns whether a chunk is stored, or `RETRY` until that is known, upon which vLLM asks again in a later step.
 
-        The first call for a key only notes it. `end_step` then looks up all new keys of the request together.
+        The first call for a key only notes it. `end_step` then looks up all new keys for the request together.
         """
         if not self._is_current(req_context):
             if tracked := self._requests.get(req_context.req_id):
@@ -218,7 +220,7 @@ class ChunkStore:
 
     def end_step(self) -> None:
         """Starts the lookups that this step has requested, and processes completed jobs."""
-        # The requests may run in this step, so `_make_requests_stale` must no longer assume that they have no chunks.
+        # The requests may run in this step, so `_make_requests_stale` must stop assuming that they have no chunks.
         self._restart_after_reset()
         self._identity.refresh()
         self._process_completions()
@@ -234,13 +236,13 @@ class ChunkStore:
                 self._lookups.append(RunningLookup(request, keys, lookup))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        """Starts to load the chunks of vLLM's job into its host memory. `take_finished_jobs` returns the result later."""
+        """Starts loading a vLLM job's chunks into host memory. `take_finished_jobs` returns the result later."""
         context = job_metadata.req_context
         if context.req_id not in self._requests:
-            # The request has ended, and the keys of its chunks depend on its adapter.
+            # The request has finished, and its chunk keys depend on its adapter.
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
-        # vLLM may have cancelled the job, lack the space for it, or have all of its chunks by now. Nothing is to be loaded then,
+        # vLLM may have cancelled the job, have no space for it, or have all its chunks by now. Nothing is to be loaded then,
         # but the job still needs a result. vLLM itself knows whether the job has got its memory.
         has_memory = claim_chunks(job_metadata)
         if not has_memory or not job_metadata.keys:
@@ -262,7 +264,7 @@ class ChunkStore:
             self._transfers[job] = TransferPart(transfer, run.keys)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
-        """Starts to store the chunks of vLLM's job from its host memory. `take_finished_jobs` returns the result later.
+        """Starts storing a vLLM job's chunks from host memory. `take_finished_jobs` returns the result later.
 
         The job fails immediately if its chunks may depend on earlier weights or have NaN.
         Chunks after named media are left out.
@@ -297,7 +299,7 @@ class ChunkStore:
                 self._transfers[job] = TransferPart(transfer, run.keys[part])
 
     def take_finished_jobs(self) -> list[JobResult]:
-        """Returns the results of the jobs that have ended since the last call."""
+        """Returns the results of the jobs that have finished since the last call."""
         if self._transfers and self._control_calls.is_paused:
             self._cancel_transfers()
         self._process_completions()
@@ -306,7 +308,7 @@ class ChunkStore:
         return finished_jobs
 
     def forget_request(self, req_context: ReqContext) -> None:
-        """Removes the state of a finished request, counts its prompt in the hit rate, and starts to execute its hints."""
+        """Removes a finished request's state, counts its prompt in the hit rate, and starts executing its hints."""
         tracked = self._requests.get(req_context.req_id)
         if tracked and tracked.hits:
             self._count_prompt(tracked)
@@ -320,7 +322,7 @@ class ChunkStore:
         self._requested_keys.pop(req_context.req_id, None)
 
     def reset(self) -> None:
-        """Ends all jobs that use the host memory, and records a reset of external caches as a possible change of the weights."""
+        """Stops all jobs that use the host memory, and records an external cache reset as a possible weight change."""
         self._drain()
         self._weights.record_external_reset()
         # The results may concern the former weights, so the waiting requests look their chunks up again.
@@ -347,7 +349,7 @@ class ChunkStore:
         if tracked.was_refused or must_skip_store(tracked.request):
             causes = [("not_allowed", tracked.request.num_tokens)]
         else:
-            # vLLM looks up only the chunks after those in its own caches.
+            # vLLM looks up only the chunks after those in its GPU and host caches.
             results = self._lookup_results.get(tracked.request.request_id, {})
             offered_keys = [key for key, is_stored in results.items() if is_stored or key in tracked.failed_keys]
             offered_end = engine_tokens + self._count_tokens(offered_keys)
@@ -361,7 +363,7 @@ class ChunkStore:
         return max((chunks * self._chunk_tokens[group] for group, chunks in chunks_by_group.items()), default=0)
 
     def _execute_hints(self, tracked: TierRequest, context: ReqContext) -> None:
-        """Starts to execute the hints of a finished request for the chunks of each group."""
+        """Starts executing a finished request's hints for each group's chunks."""
         for group, chunk_tokens in self._chunk_tokens.items():
             # A chunk is identified by the last of its hashes.
             hashes_per_chunk = chunk_tokens // self._tokens_per_hash
@@ -410,7 +412,7 @@ class ChunkStore:
                 tracked.is_stale = True
 
     def _is_shared(self, key: OffloadKey, context: ReqContext) -> bool:
-        """Returns whether a chunk is known to end before the first named image or other item of its request."""
+        """Returns whether a chunk is known to end before the first named image or other item in its request."""
         end_token = context.get_offload_key_position(key) or ALL_TOKENS
         return end_token <= shared_tokens(self._requests[context.req_id].request)
 
@@ -450,7 +452,7 @@ class ChunkStore:
         self._restart_after_reset()
         tracked = self._requests.get(context.req_id)
         if tracked is None:
-            # The adapter of this request and the weights of its cached blocks are unknown.
+            # This request's adapter is unknown, as are the weights that computed its cached blocks.
             return False
         self._weights.record_prompt(tracked.request, is_stale=tracked.is_stale)
         return self._identity.origin is not None and not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
@@ -466,13 +468,13 @@ class ChunkStore:
                 job.cancel()
 
     def _drain(self) -> None:
-        """Ends all jobs within `SAVE_GRACE_SECONDS`, after which none uses the host memory."""
+        """Stops all jobs within `SAVE_GRACE_SECONDS`, after which none uses the host memory."""
         cutoff = TransferCutoff()
         cutoff.begin()
         while self._transfers:
             for job, (transfer, _) in self._transfers.items():
                 cutoff.wait_or_cancel(job, is_save=not transfer.job.is_promotion)
-            # A job may end slightly before it appears in the queue.
+            # A job may finish slightly before it appears in the queue.
             self._process_completions()
 
     def _client_of(self, context: ReqContext) -> AdapterClient:
@@ -481,12 +483,12 @@ class ChunkStore:
         return self._client.with_trace(traceparent_of(context.req_id, headers))
 
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
-        """Converts vLLM's keys of chunks to keys in Hearth, by prefixing the id of the request's LoRA adapter, if it has one."""
+        """Converts vLLM's chunk keys to Hearth keys, by prefixing the request's LoRA adapter id, if it has one."""
         salt = self._requests[context.req_id].adapter
         return [salt + key for key in keys]
 
     def _process_completions(self) -> None:
-        """Records the results of the lookups, gets and puts that have ended. A job of vLLM ends with its last get or put."""
+        """Records the results of finished lookups, gets and puts. A vLLM job finishes with its last get or put."""
         self._process_lookups()
         for job in self._queue.drain():
             transfer, keys = self._transfers.pop(job)
@@ -498,7 +500,7 @@ class ChunkStore:
                 self._finish(transfer)
 
     def _process_lookups(self) -> None:
-        """Records the results of the lookups that have ended, for `lookup` to return."""
+        """Records the results of finished lookups, for `lookup` to return."""
         lookups = self._lookups
         self._lookups = []
         for running in lookups:
@@ -506,7 +508,7 @@ class ChunkStore:
             if results is None:
                 self._lookups.append(running)
                 continue
-            # The request may have ended meanwhile.
+            # The request may have finished meanwhile.
             if running.request in self._lookup_results:
                 self._lookup_results[running.request].update(zip(running.keys, results, strict=True))
                 for key, is_stored, status in zip(running.keys, results, results.statuses, strict=True):
@@ -514,7 +516,7 @@ class ChunkStore:
                         self._requests[running.request].failed_keys.add(key)
 
     def _finish(self, transfer: TierTransfer) -> None:
-        """Queues the result of a job of vLLM for `take_finished_jobs`, after all of its chunks have a result.
+        """Queues a vLLM job's result for `take_finished_jobs`, after all its chunks have a result.
 
         vLLM calls a load a promotion, and keeps the chunks that have arrived even if others are missing.
         """
@@ -537,9 +539,9 @@ class ChunkStore:
         self._finished_jobs.append(result)
 
     def _record_load(self, transfer: TierTransfer, loaded_keys: list[OffloadKey]) -> None:
-        """Counts the loaded tokens of a request, and makes its later lookups miss the chunks that have not arrived.
+        """Counts a request's loaded tokens, and makes its later lookups miss the chunks that have not arrived.
 
-        Does nothing if the request has ended.
+        Does nothing if the request has finished.
         """
         request = transfer.job.req_context.req_id
         if request in self._lookup_results:
@@ -558,7 +560,7 @@ class ChunkStore:
 
 @dataclass(frozen=True)
 class ChunkRun:
-    """Consecutive chunks of a prompt that fit into one call."""
+    """Consecutive prompt chunks that fit into one call."""
 
     first: int
     """Number of chunks before them."""
@@ -568,21 +570,21 @@ class ChunkRun:
 
 
 class Chunk(NamedTuple):
-    """One chunk of a job. Chunks are ordered by their group, and then by their position."""
+    """One chunk in a job. Chunks are ordered by their group, and then by their position."""
 
     group: int
     end_token: int
-    """The end of its tokens in the prompt; 0 if that is unknown."""
+    """The chunk's end position in the prompt; 0 if that is unknown."""
     key: OffloadKey
     row: int
     """Its row in vLLM's memory."""
 
 
 def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int], omitted: Container[OffloadKey] = ()) -> Iterator[ChunkRun]:
-    """Splits the chunks of vLLM's job into runs that are consecutive in the prompt, and that each fit into one call.
+    """Splits a vLLM job's chunks into runs that are consecutive in the prompt, and that each fit into one call.
 
     A put needs such a run, because Hearth evicts blocks by their position. Chunks without a known position count as the first
-    ones of the prompt. `chunk_tokens` has the number of tokens in a chunk of each group of layers.
+    ones in the prompt. `chunk_tokens` holds the token count per chunk for each layer group.
     """
     chunks = []
     for key, row in zip(job.keys, job.chunk_ids.tolist(), strict=True):
@@ -599,7 +601,7 @@ def chunk_runs(job: TransferJob, chunk_tokens: Mapping[int, int], omitted: Conta
             runs.append([chunk])
 
     for run in runs:
-        # The first chunk of a prompt ends after one chunk's tokens and has position 0. An unknown end, which is 0, gets it too.
+        # A prompt's first chunk ends after one chunk's tokens and has position 0. An unknown end, which is 0, gets it too.
         first_position = max(0, run[0].end_token // chunk_tokens[run[0].group] - 1)
         for batch in key_batches(len(run)):
             keys = [chunk.key for chunk in run[batch]]

@@ -1,4 +1,4 @@
-"""The behaviour of `HearthTier` in a release of vLLM with which it does not work."""
+"""`HearthTier`'s behaviour on incompatible vLLM releases."""
 
 import inspect
 from collections.abc import Iterable
@@ -46,7 +46,7 @@ class IdleTier(tiering.SecondaryTierManager):
         self._open_jobs.add(job_metadata.job_id)
 
     def get_finished_jobs(self) -> Iterable[Any]:
-        """Reports all open jobs as failed. vLLM polls this method, and then releases the host memory of these jobs."""
+        """Reports all open jobs as failed. vLLM polls this method, and then releases these jobs' host memory."""
         # The arguments have no names, so that this substitute also works in a release that has renamed them.
         results = [tiering.JobResult(job, False) for job in self._open_jobs]  # noqa: FBT003
         self._open_jobs.clear()
@@ -72,5 +72,5 @@ class NoTier(IdleTier):
         self._problems.set_problem("adapter", self.problem)
 
     def shutdown(self) -> None:
-        """Ends the reports. vLLM calls this when the engine ends."""
+        """Stops the reports. vLLM calls this at engine shutdown."""
         self._problems.close()

@@ -31,13 +31,13 @@ from ..requests.process_guards import report_process_problems
 class OffloadingConnector(offloading_connector.OffloadingConnector):
     """vLLM's `OffloadingConnector`, with access to the engine's weights, hash settings and requests for `HearthTier`.
 
-    Names are not sufficient for a tier, because the weights behind the name of a model or an adapter may change.
+    Names are not sufficient for a tier, because the weights behind a model or adapter name may change.
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
-        """Chooses the length of chunks, and creates vLLM's connector with its tiers.
+        """Chooses the chunk length, and creates vLLM's connector with its tiers.
 
-        If this release of vLLM does not allow that choice, Hearth's tiers are left out, and the engine serves without them.
+        If this vLLM release does not allow that choice, Hearth's tiers are left out, and the engine serves without them.
         """
         transfer = vllm_config.kv_transfer_config
         # `choose_chunk_length` changes the options, and may fail after it has added one that vLLM does not know.
@@ -69,13 +69,13 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
             super().on_new_request(request)
 
     def shutdown(self) -> None:
-        """Closes the tiers and ends the reports. vLLM calls this when the engine ends."""
+        """Closes the tiers and stops the reports. vLLM calls this at engine shutdown."""
         super().shutdown()
         self._problems.close()
 
     @classmethod
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
-        """Adds the engine's id to the Prometheus metrics of vLLM's connector. vLLM calls this at its start."""
+        """Adds the engine id to the vLLM connector's Prometheus metrics. vLLM calls this at startup."""
         with Guard("vLLM", consequence="exports no Hearth metrics"):
             export_engine_info(*args, **kwargs)
         return super().build_prom_metrics(*args, **kwargs)
@@ -87,12 +87,12 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
 
 
 def has_other_stores(config: VllmConfig, options: Mapping[str, Any]) -> bool:
-    """Returns whether the engine can load blocks from a further secondary tier, or from another store in a `MultiConnector`.
+    """Returns whether the engine can load blocks from another secondary tier, or from another store in a `MultiConnector`.
 
-    `options` are those of the `OffloadingConnector`. The caller must be the constructor of a tier.
+    `options` are the `OffloadingConnector`'s options. The caller must be a tier's constructor.
 
     Raises:
-        UnsupportedError: Hearth cannot run beside one of the connectors.
+        UnsupportedError: Hearth cannot run alongside one of the connectors.
     """
     # In a `MultiConnector`, `config` is a copy with only the part of this connector.
     core = running_core()
@@ -100,16 +100,16 @@ def has_other_stores(config: VllmConfig, options: Mapping[str, Any]) -> bool:
     connectors = connectors_of(engine_config.kv_transfer_config)
     check_neighbours(connectors)
     stores = [connector for connector in connectors if connector.get("kv_connector") not in PREFILL_CONNECTORS]
-    # One of the stores is the connector of this tier, and one of the tiers is this one.
+    # One store is this tier's connector, and one tier is this tier.
     return len(stores) > 1 or len(options.get("secondary_tiers", ())) > 1
 
 
 def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
-    """Sets the connector's option `blocks_per_chunk` in `config`, so that a chunk is about as long as a segment.
+    """Sets the connector's `blocks_per_chunk` option in `config`, so that a chunk is about as long as a segment.
 
-    A chunk is the unit of vLLM's cache in host memory, and becomes one block of Hearth. The option is left alone if the user has
-    chosen a length. It is also left at one block with pipeline parallelism, whose stages might choose different lengths, and with
-    sliding windows or states, where longer chunks lose hits.
+    A chunk is the storage unit in vLLM's host cache, and becomes one Hearth block. The option is left alone if the user has
+    chosen a length. It is also left at one block with pipeline parallelism, whose stages might choose different lengths, and
+    with sliding windows or states, where longer chunks lose hits.
     """
     options = config.kv_transfer_config.kv_connector_extra_config
     parallel = config.parallel_config
@@ -142,5 +142,5 @@ def set_current_request(request: Request) -> Iterator[None]:
 
 
 def current_request() -> Request | None:
-    """Returns the request of which vLLM is notifying the tiers; `None` if it has not passed through the connector."""
+    """Returns the request that vLLM is notifying the tiers about; `None` if it has not passed through the connector."""
     return _current_request.get()

@@ -1,4 +1,4 @@
-"""Secondary tier `HearthTier` for vLLM's `OffloadingConnector`."""
+"""The `HearthTier` secondary tier for vLLM's `OffloadingConnector`."""
 
 import inspect
 from collections.abc import Iterable
@@ -69,9 +69,9 @@ class HearthTier(IdleTier):
         return super().on_new_request(req_context)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
-        """Returns whether Hearth has a chunk. vLLM calls this for a chunk of a prompt that its host memory lacks.
+        """Returns whether Hearth has a chunk. vLLM calls this for a prompt chunk that is missing from its host memory.
 
-        After `HIT`, vLLM submits a load of the chunk. After `RETRY`, it asks again in a later step.
+        After `HIT`, vLLM submits a load for the chunk. After `RETRY`, it asks again in a later step.
         """
         if self._store:
             with self._guard:
@@ -86,7 +86,7 @@ class HearthTier(IdleTier):
                 self._store.end_step()
 
     def submit_load(self, job_metadata: TransferJob) -> None:
-        """Starts to load chunks that a lookup has found into vLLM's host memory. `get_finished_jobs` reports the result."""
+        """Starts loading chunks that a lookup has found into vLLM's host memory. `get_finished_jobs` reports the result."""
         # The base class records the job, so that it can report the job as failed if an error closes the `ChunkStore`.
         super().submit_load(job_metadata)
         if self._store:
@@ -94,7 +94,7 @@ class HearthTier(IdleTier):
                 self._store.submit_load(job_metadata)
 
     def submit_store(self, job_metadata: TransferJob) -> None:
-        """Starts to store chunks, which vLLM keeps in its host memory until `get_finished_jobs` reports the result.
+        """Starts storing chunks, which vLLM keeps in its host memory until `get_finished_jobs` reports the result.
 
         vLLM calls this after it has copied the chunks from the GPU.
         """
@@ -105,7 +105,7 @@ class HearthTier(IdleTier):
                 self._store.submit_store(job_metadata)
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
-        """Returns the results of the loads and stores that have ended.
+        """Returns the results of the loads and stores that have finished.
 
         vLLM polls this, and may then use their host memory again.
         """
@@ -119,19 +119,19 @@ class HearthTier(IdleTier):
         return super().get_finished_jobs()
 
     def on_request_finished(self, req_context: ReqContext) -> None:
-        """Removes the state of a request. vLLM calls this after the request has ended and all of its jobs are submitted."""
+        """Removes a request's state. vLLM calls this after the request has finished and all its jobs are submitted."""
         if self._store:
             with self._guard:
                 self._store.forget_request(req_context)
 
     def drain_jobs(self) -> None:
-        """Ends all jobs that use the host memory. vLLM calls this method only for a reset of external caches."""
+        """Stops all jobs that use the host memory. vLLM calls this method only for an external cache reset."""
         if self._store:
             with self._guard:
                 self._store.reset()
 
     def shutdown(self) -> None:
-        """Ends the transfers and the reports. vLLM calls this when the engine ends."""
+        """Stops transfers and reports. vLLM calls this at engine shutdown."""
         self._close_store()
         if self._control_calls:
             self._control_calls.close()

@@ -1,1 +1,1 @@
-"""The weights of a running vLLM: the calls that change them, and the checksums of their parameters."""
+"""A running vLLM engine's weights: the calls that change them, and their parameter checksums."""

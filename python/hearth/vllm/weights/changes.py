@@ -1,8 +1,8 @@
-"""Detection of changes to the weights of a running engine, which vLLM does not report to connectors (INV-SAME).
+"""Detection of weight changes in a running engine, which vLLM does not report to connectors (INV-SAME).
 
-Every interface of vLLM that changes weights calls a method of the workers through the engine's executor. This module
-wraps that call, and takes every method for a change unless it is known to be harmless. A program may also write to the tensors
-directly. The checksums of the parameters show that before the first step after a reset, a pause or a version.
+Every vLLM interface that changes weights calls a worker method through the engine's executor. This module wraps that call,
+and treats every method as a change unless it is known to be harmless. An application may also write to the tensors directly.
+The parameter checksums reveal that before the first step after a reset, a pause or a new version.
 """
 
 import logging
@@ -64,32 +64,34 @@ PARAMETERS = {
 HARMLESS_FAULT_INSTRUCTIONS = {"activate_cpu_group_timeouts", "pause", "query_mask", "retry"}
 """The instructions of `handle_ft_command` that keep the weights. `scale_down` reads a failed rank's experts from the files."""
 DEFAULT_FORMATS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
-"""The values of `--load-format` that read the usual files of a model."""
+"""The `--load-format` values that read a model's usual files."""
 OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai_streamer_sharded", "sharded_state"}
-"""The load formats that may select other files of the model's folder. Formats in neither set get their weights from elsewhere."""
+"""The load formats that may select other files in the model directory. Formats in neither set get their weights from
+elsewhere.
+"""
 MODEL_WEIGHTS_FORMATS = {"runai_streamer", "runai_streamer_sharded", "sharded_state"}
 """The load formats that read the files at `model_weights` instead of `model`, if it is set."""
 
 
 class EngineWeights:
-    """Observes an engine, and records the changes of its weights and its caches in `identity`.
+    """Observes an engine, and records its weight and cache changes in `identity`.
 
-    vLLM keeps blocks of earlier weights until its cache is reset. A request that may use them is *stale*: the blocks that it
-    computes mix two versions of the weights, and must not be stored.
+    vLLM keeps blocks from earlier weights until its cache is reset. A request that may use them is *stale*: the blocks that
+    it computes mix two weight versions, and must not be stored.
     """
 
     def __init__(
         self, config: VllmConfig, settings: Settings, guard: Guard, on_stale: Callable[[], None], *, has_host_cache: bool = False
     ) -> None:
-        """Begins to identify the weights, and watches the running engine.
+        """Starts identifying the weights, and watches the running engine.
 
-        `guard` receives the errors of the hooks, and must end all sharing, because a change may then be unrecorded. `on_stale`
-        is called on the engine's thread when all requests have become stale. `has_host_cache` is whether vLLM's connector has
-        a cache of its own, which only a reset of external caches empties.
+        `guard` receives hook errors, and must stop all sharing, because a change may then be unrecorded. `on_stale` is called
+        on the engine's thread when all requests have become stale. `has_host_cache` is whether vLLM's connector has its own
+        host cache, which only an external cache reset empties.
 
         Raises:
-            AttributeError: The engine lacks a method through which its weights can change.
-            InterfaceError: Such a method has other parameters, or a worker cannot compute its checksums.
+            AttributeError: The engine is missing a method through which its weights can change.
+            InterfaceError: Such a method has different parameters, or a worker cannot compute its checksums.
         """
         self._guard = guard
         self._has_host_cache = has_host_cache
@@ -114,7 +116,7 @@ class EngineWeights:
         self._loaded_checksums: Checksums | None = None
         self._needs_checksums = False
         self.resets = 0
-        """Number of times that all caches of the engine were emptied."""
+        """Number of times that all engine caches were emptied."""
 
         self._patches: Patches | None = None
         self._core = running_core()
@@ -126,17 +128,18 @@ class EngineWeights:
             self._watch(self._core)
 
     def record_prompt(self, request: Request, *, is_stale: bool) -> None:
-        """Records that vLLM's own cache may now have blocks of a request, so that `is_stale` recognizes its prompt later.
+        """Records that vLLM's prefix cache may now hold a request's blocks, so that `is_stale` recognizes its prompt later.
 
-        The argument `is_stale` is whether these blocks already depend on earlier weights. The others do after the next change.
+        The `is_stale` argument is whether these blocks already depend on earlier weights. Otherwise they do after the next
+        change.
         """
         prompts = self._cache.stale if is_stale else self._cache.current
         prompts.add(request.block_hashes[:1], has_media=bool(request.mm_features))
 
     def is_stale(self, request: Request, *, is_cached: bool) -> bool:
-        """Returns whether a request that starts now may reuse results of earlier weights from vLLM's own caches.
+        """Returns whether a request that starts now may reuse results that vLLM has cached from earlier weights.
 
-        Such results are the blocks of a prompt with the same first block, and the embeddings of media such as images. `is_cached`
+        Such results are blocks from a prompt with the same first block, and embeddings for media such as images. `is_cached`
         is whether the request may find any blocks in vLLM's cache. The first stale request logs a warning.
 
         A request with unreliable hashes counts as stale too, so that no later one saves what it leaves in that cache.
@@ -176,7 +179,7 @@ class EngineWeights:
         self._core = None
 
     def _watch(self, core: Any) -> None:
-        """Replaces the methods of vLLM's `EngineCore` through which the weights can change with hooks of this object.
+        """Replaces the vLLM `EngineCore` methods that can change the weights with this object's hooks.
 
         Each hook gets the original method as its first argument, calls it, and records the effect.
         """
@@ -197,7 +200,7 @@ class EngineWeights:
 
     def _schedule(self, schedule: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The hook for the scheduler's `schedule`, which plans a step. Applies new checksums before a request uses the store."""
-        # The steps of a paused or sleeping engine only end transfers, and a trainer may still be writing.
+        # A paused or sleeping engine's steps only finish transfers, and a trainer may still be writing.
         with self._guard:
             if self._needs_checksums and self._core.scheduler.has_unfinished_requests() and not self._sleeping_memory():
                 self._needs_checksums = False
@@ -205,11 +208,11 @@ class EngineWeights:
         return schedule(*args, **kwargs)
 
     def _sleeping_memory(self) -> set[str]:
-        """Returns vLLM's names of the kinds of device memory that it has released."""
+        """Returns vLLM's names for the device memory types that it has released."""
         return self._core.model_executor.sleeping_tags
 
     def _try_checksums(self) -> Checksums | None:
-        """Returns the result of `_compute_checksums`; `None` after an error, which must not end a running engine."""
+        """Returns the result of `_compute_checksums`; `None` after an error, which must not terminate a running engine."""
         try:
             return self._compute_checksums()
         except Exception as error:
@@ -244,7 +247,7 @@ class EngineWeights:
     ) -> Any:
         """The hook for `collective_rpc`, with which vLLM runs a method or a function in all workers. `call` is the original.
 
-        Records a change of the weights unless the method is known to be harmless. Returns the result of `call`.
+        Records a weight change unless the method is known to be harmless. Returns the result of `call`.
         """
         # A change is recorded before the call, because a call that fails may have changed a part of the weights.
         run = partial(call, method, timeout, args, kwargs, *rest, **options)
@@ -255,7 +258,8 @@ class EngineWeights:
         elif method in PARAMETERS:
             return self._call_with_arguments(run, method, args or (), kwargs or {})
         elif method == "reset_encoder_cache":
-            # The embeddings of all weights are removed, so requests with media can no longer reuse stale ones.
+            # All embeddings are removed, whichever weights computed them, so requests with media can no longer reuse stale
+            # ones.
             self._cache.remove_media()
         elif method == "synchronize_device":
             # This ends every pause, also one that keeps the caches for an update between the steps of running requests.
@@ -298,8 +302,8 @@ class EngineWeights:
     def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         """Calls `reload`, which runs `reload_weights` in the workers, and gives the new weights their id.
 
-        Weights from the files of a checkpoint are identified by these files. After tensors from the caller, and after a failure,
-        the id is random.
+        Weights from checkpoint files are identified by these files. After tensors from the caller, and after a failure, the
+        id is random.
         """
         is_from_files = arguments.get("weights_iterator") is None
         path = arguments.get("weights_path")
@@ -352,8 +356,8 @@ class EngineWeights:
     def _record_settings(self, section: str, values: Mapping[str, Any]) -> None:
         """Records new values in one section of vLLM's configuration.
 
-        A setting that selects the model's files is kept for the next reload. Any other setting may affect blocks, so it changes
-        the identity at once.
+        A setting that selects the model's files is kept for the next reload. Any other setting may affect blocks, so it
+        changes the identity immediately.
         """
         for name, value in values.items():
             if name in self._source:
@@ -365,7 +369,7 @@ class EngineWeights:
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """The hook for the model's `load_weights`, which a trainer in the engine's process may call directly.
 
-        Records an unknown change of the weights, unless the call is part of a reload, which `_reload` records.
+        Records an unknown weight change, unless the call is part of a reload, which `_reload` records.
         """
         if not self._is_reloading:
             self._record_change("the model has loaded other tensors")
@@ -401,7 +405,7 @@ class EngineWeights:
 
         Args:
             includes_store: Whether vLLM has reset its connector too.
-            is_empty: Whether the engine has succeeded in emptying its own cache.
+            is_empty: Whether the engine has succeeded in emptying its prefix cache.
         """
         forget_unknown_adapters()
 
@@ -424,7 +428,7 @@ def _creation_time_ns(config: VllmConfig) -> int | None:
 
     The engine reads its weights after that time, so files that have changed since cannot identify them.
     """
-    # vLLM's id of a configuration begins with this time.
+    # vLLM's configuration id starts with this time.
     digits = re.match(r"\d{19}", config.instance_id)
     return int(digits[0]) if digits else None
 
@@ -441,8 +445,8 @@ def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
 
 
 def _path_of(source: Mapping[str, Any]) -> Any:
-    """Returns the path or the name of the weights in a result of `_source_of`."""
-    # For a model in a bucket, `model` is a temporary folder without the weights.
+    """Returns the weights' path or name from a `_source_of` result."""
+    # For a model in a bucket, `model` is a temporary directory without the weights.
     return source["model_weights"] or source["model"]
 
 
@@ -468,7 +472,7 @@ def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
     if load_format == "auto" and has_mistral_files:
         # vLLM then prefers these files to the usual ones.
         load_format = "mistral"
-    # The digest covers all files of the folder, so the id also has to name the format that selects among them.
+    # The digest covers all files in the directory, so the id also has to name the format that selects among them.
     if load_format in OTHER_FILE_FORMATS:
         return replace(checkpoint, weights=f"{checkpoint.weights} as {load_format}")
     return checkpoint

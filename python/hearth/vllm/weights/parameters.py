@@ -1,4 +1,4 @@
-"""The checksums of the parameters of one worker. The scheduler's process calls `checksum_worker` through vLLM's executor."""
+"""One worker's parameter checksums. The scheduler's process calls `checksum_worker` through vLLM's executor."""
 
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -19,9 +19,10 @@ _packed_weights: "WeakKeyDictionary[torch.nn.Module, str]" = WeakKeyDictionary()
 
 
 def checksum_worker(worker: Any) -> RankChecksums | str:
-    """Returns the checksums of a worker's model and draft model, or the description of an error.
+    """Returns the checksums for a worker's model and draft model, or an error description.
 
-    The error is a result, because vLLM's executor may leave the responses of the other workers unread after an exception.
+    The error is returned instead of raised, because vLLM's executor may leave the other workers' responses unread after an
+    exception.
     """
     try:
         models = models_of_worker(worker)

@@ -1,4 +1,4 @@
-//! Who may use which call. Each call belongs to a group, and a role has access to some groups. A call without a group is
+//! Access control for calls. Each call belongs to a group, and a role has access to some groups. A call without a group is
 //! refused, so a new one needs a rule here.
 
 use std::borrow::Cow;
@@ -21,7 +21,7 @@ pub(crate) enum CallGroup {
     Nodes,
     /// Blocks and layouts of the caller's namespace.
     Blocks,
-    /// The lists of the workers and the served models of the caller's namespace, which reveal no prompt.
+    /// The worker and served-model lists for the caller's namespace, which reveal no prompt.
     Workers,
     /// Calls that steer requests, or reveal whether a prompt is cached: lookups, placements, hints, reports and dumps.
     Routing,
@@ -29,7 +29,7 @@ pub(crate) enum CallGroup {
     Salts,
     /// Status and settings of the cluster.
     Status,
-    /// Changes of the cluster. Each of these calls is logged with its caller.
+    /// Cluster changes. Each such call is logged with its caller.
     Operation,
     /// Messages between nodes.
     Membership,
@@ -37,7 +37,7 @@ pub(crate) enum CallGroup {
 
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Salts, Status, Workers};
 
-/// The group of each call: of gRPC methods, and of HTTP paths.
+/// The group for each gRPC method and HTTP path.
 pub(crate) const CALLS: [(&str, CallGroup); 99] = [
     ("/hearth.v1.Admin/ReadStatus", Nodes),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
@@ -140,8 +140,8 @@ pub(crate) const CALLS: [(&str, CallGroup); 99] = [
     ("/workers", Workers),
 ];
 
-/// Returns the entry of [`CALLS`] that equals `path`, if it is a client's call about blocks or placements. Only these
-/// calls are traced, and the name of their span has to be a static string.
+/// Returns the [`CALLS`] entry that equals `path`, if it is a client call about blocks or placements. Only these calls are
+/// traced, and a span name must be a static string.
 pub(crate) fn client_call(path: &str) -> Option<&'static str> {
     let (call, _) = CALLS.iter().find(|(call, group)| matches!(group, Blocks | Router) && *call == path)?;
     Some(call)
@@ -177,7 +177,7 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
     }
 }
 
-/// Returns whether a role may name any namespace in a call of a group. All other callers work in that of their certificate.
+/// Returns whether a role may name any namespace in calls from `group`. All other callers use their certificate's namespace.
 fn may_name_namespace(role: &CertificateRole, group: CallGroup) -> bool {
     match role {
         CertificateRole::Node | CertificateRole::Operator => true,
@@ -214,7 +214,7 @@ pub(crate) struct AccessControl {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{detail}")]
 pub(crate) struct AccessError {
-    /// The reason for programs; `None` if this node cannot decide yet, so that the caller tries another one.
+    /// The machine-readable reason; `None` if this node cannot decide yet, so that the caller tries another node.
     pub(crate) reason: Option<RefusalReason>,
     /// The reason and the fix for people.
     pub(crate) detail: String,
@@ -294,8 +294,8 @@ impl AccessControl {
         named_namespace(request).is_none() && peer.is_some_and(|peer| self.may_read_names(peer))
     }
 
-    /// Whether a role keeps its access of 0.1.0. Nodes of that release refuse the role `router`, so gateways need their
-    /// `reader` certificates until all nodes are upgraded (INV-WIRE).
+    /// Whether a role keeps the access it had in 0.1.0. Nodes on that release refuse the role `router`, so gateways need
+    /// their `reader` certificates until all nodes are upgraded (INV-WIRE).
     fn has_access_until_finalized(&self, role: &CertificateRole, group: CallGroup) -> bool {
         *role == CertificateRole::Reader
             && group == Router

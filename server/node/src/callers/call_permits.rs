@@ -1,7 +1,7 @@
-//! Admission of clients' calls to the threads that also run Raft.
+//! Admission control for client calls on the threads that also run Raft.
 //!
 //! The scheduler runs tasks in the order in which they become ready. A heartbeat would wait behind thousands of calls when
-//! their clients reconnect, and the node would lose its leadership. These calls wait in a queue of their own instead.
+//! their clients reconnect, and the node would lose its leadership. These calls wait in a separate queue instead.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,9 +27,9 @@ impl CallPermits {
         Self { turns: Semaphore::new(2 * thread_count) }
     }
 
-    /// Runs a client's call to its end, without letting many such calls delay Raft's tasks on the same threads. Before
-    /// each poll, the call waits for one of the few permits, and then lets all other ready tasks run first. A call that
-    /// is pending holds no permit.
+    /// Runs a client call to completion, without letting many such calls delay Raft's tasks on the same threads. Before each
+    /// poll, the call waits for one of the few permits, and then lets all other ready tasks run first. A call that is pending
+    /// holds no permit.
     async fn run<T>(&self, call: impl Future<Output = T>) -> T {
         let mut call = pin!(call);
         loop {
@@ -46,8 +46,8 @@ impl CallPermits {
     }
 }
 
-/// Middleware that runs the calls of clients through [`CallPermits`], which limits how many of them are ready to run. Calls
-/// of other nodes bypass that limit, so that Raft's messages do not wait behind clients.
+/// Middleware that runs client calls through [`CallPermits`], which limits how many are runnable. Calls from other nodes
+/// bypass the limit, so that Raft messages do not wait behind clients.
 pub(crate) async fn take_turns(
     State(turns): State<Arc<CallPermits>>,
     request: Request,

@@ -1,7 +1,7 @@
-//! The log of commands: one event for each call that changes the cluster, with its caller, arguments and outcome.
+//! The command log: one event for each call that changes the cluster, with its caller, arguments and outcome.
 //!
-//! The table of permissions decides which calls are commands. The node that receives a command logs it, because the leader
-//! or the router to which it forwards the command sees only that node.
+//! The permission table decides which calls are commands. The node that receives a command logs it, because the leader or the
+//! router to which it forwards the command sees only that node.
 
 use std::fmt::Debug;
 
@@ -19,11 +19,11 @@ use tonic::{Code, Status};
 
 use super::access::{AccessControl, is_operation};
 
-/// The beginning of the paths of gRPC calls.
+/// The path prefix for gRPC calls.
 const GRPC_PREFIX: &str = "/hearth.";
 /// Calls that are commands only if an operator makes them. For engines they are routine work.
 const PIN_CALLS: [&str; 2] = ["/hearth.v1.Retention/PinBlocks", "/hearth.v1.Retention/UnpinBlocks"];
-/// Bytes of a body after which the log reads no more of it. The message of a gRPC command is always shorter.
+/// Maximum number of body bytes that the log reads. A gRPC command message is always shorter.
 const BODY_BYTES_MAX: usize = 1 << 20;
 /// Longest outcome, query or body in the log. All may contain text of the caller.
 const TEXT_CHARS_MAX: usize = 4_096;
@@ -110,7 +110,7 @@ fn is_operator(peer: &HttpPeer) -> bool {
         .is_some_and(|certificate| matches!(certificate.role(), Ok(CertificateRole::Operator)))
 }
 
-/// Returns the beginning of a body. The body still yields all its bytes afterwards, and its error.
+/// Returns a prefix of the body without consuming it. The body still yields all its bytes and any error.
 async fn peek(body: &mut Body) -> Vec<u8> {
     let mut rest = std::mem::take(body).into_data_stream().fuse();
     let mut beginning = Vec::new();
@@ -128,7 +128,7 @@ async fn peek(body: &mut Body) -> Vec<u8> {
     beginning
 }
 
-/// Returns the arguments of a command as text: the message of a gRPC call, or else the query and the body.
+/// Returns a command's arguments as text: the gRPC message, or else the query and the body.
 fn arguments_of(request: &Request, body: &[u8]) -> String {
     if let Some(describe) = describer_of(request.uri().path()) {
         return shorten(describe(body).as_deref().unwrap_or("an invalid message"));

@@ -1,5 +1,4 @@
-//! The permissions of callers, the admission of their calls, and the log of their commands.
-//! [`hearth_daemon::http`] limits their connections.
+//! Caller permissions, call admission and the command log. [`hearth_daemon::http`] limits callers' connections.
 
 mod access;
 mod call_permits;

@@ -1,4 +1,4 @@
-//! Settings of the disk tier: slabs, I/O driver and compression. They are a part of [`super::Config`].
+//! Disk tier settings: slabs, I/O driver and compression. They are part of [`super::Config`].
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use hearth_store::{Compression, DiskDriver, NvmeConfig, SlabConfig};
 use hearth_text::list::{self, CommaList};
 use hearth_text::{path, size};
 
-/// Settings of the disk tier.
+/// Disk tier settings.
 #[derive(Debug, Clone, clap::Args)]
 pub struct DiskConfig {
     /// File or raw block device for blocks, with the size to use. Repeat the flag to stripe blocks over several
@@ -30,7 +30,7 @@ pub struct DiskConfig {
 }
 
 impl DiskConfig {
-    /// Returns the slabs of `--nvme-slab`.
+    /// Returns the slabs configured with `--nvme-slab`.
     pub fn slabs(&self) -> Vec<SlabConfig> {
         self.slabs.concat()
     }
@@ -43,8 +43,8 @@ impl DiskConfig {
         Some(self.slabs().iter().map(|slab| slab.capacity_bytes).fold(0, u64::saturating_add))
     }
 
-    /// Returns the configuration of the NVMe tier in `dir`. Without configured slabs, the tier is one file of
-    /// `capacity_bytes`. A file that its file system cannot hold is divided into several.
+    /// Returns the NVMe tier configuration for `dir`. Without configured slabs, the tier is one file of `capacity_bytes`. A
+    /// file that its file system cannot hold is divided into several.
     pub(crate) fn to_nvme_config(&self, dir: PathBuf, capacity_bytes: u64) -> NvmeConfig {
         let single_file = NvmeConfig::one_file(dir, capacity_bytes);
         let slabs = if self.slabs.is_empty() { single_file.slabs } else { self.slabs() };

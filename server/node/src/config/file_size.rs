@@ -1,6 +1,6 @@
-//! The limit of a process on the size of its files. It also applies to the arena, which is a file in memory.
+//! The process file size limit. It also applies to the arena, which is an in-memory file.
 //!
-//! Slabs are not split to fit it, because a start under another limit would then lose their further files.
+//! Slabs are not split to fit the limit, because a restart with a different limit would lose their additional files.
 
 use super::Config;
 
@@ -20,7 +20,7 @@ impl FileSizeLimitTooLow {
 }
 
 impl Config {
-    /// Checks that a process whose files may have `limit_bytes` can run this node.
+    /// Checks that a process with a file size limit of `limit_bytes` can run this node.
     ///
     /// # Errors
     /// [`FileSizeLimitTooLow`]: the node does not start, or does not fill its drives.

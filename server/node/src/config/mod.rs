@@ -27,7 +27,7 @@ pub use self::settings::Config;
 /// Size of the smallest arena that a store can use.
 pub(crate) const ARENA_BYTES_MIN: u64 = EXTENT_BYTES as u64;
 
-/// Error in the settings. Each message names the setting and the fix.
+/// A configuration error. Each message names the setting and the fix.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A flag is unknown, or a flag or an environment variable has an invalid value.
@@ -58,12 +58,12 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// Returns the command line of `hearthd`, for [`SettingSources::parse`].
+    /// Returns the `hearthd` command-line definition, for [`SettingSources::parse`].
     pub fn command() -> Command {
         Self::augment_args(Command::new("hearthd"))
     }
 
-    /// Returns the settings that `hearthd` has with this command line, which begins with the name of the program.
+    /// Returns the `hearthd` settings for a command line whose first argument is the binary name.
     ///
     /// # Errors
     /// [`ConfigError`], which names the setting and the fix.
@@ -96,7 +96,7 @@ impl Config {
         self.sources.to_table().to_string()
     }
 
-    /// Returns the addresses of `--join`.
+    /// Returns the `--join` addresses.
     pub fn seeds(&self) -> Vec<String> {
         self.join.concat()
     }

@@ -1,4 +1,4 @@
-//! Parsers for the values of single settings. Each error states a valid form; clap adds the flag and the value found.
+//! Parsers for individual setting values. Each error states a valid form; clap adds the flag and the value found.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

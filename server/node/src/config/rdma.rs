@@ -1,4 +1,4 @@
-//! The RDMA addresses that follow from a node's settings and from the NICs of its host.
+//! RDMA addresses, derived from the node's settings and the host's NICs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -24,7 +24,7 @@ pub enum RdmaUnused {
 
 impl Config {
     /// Returns the addresses at which the node listens for RDMA. The list is empty if the node is not meant to use RDMA.
-    /// `data_port` is the port to which the block service is bound. RDMA has port numbers of its own, apart from TCP's.
+    /// `data_port` is the port to which the block service is bound. RDMA has its own port space, separate from TCP's.
     ///
     /// # Errors
     /// [`RdmaUnused`]: the node serves blocks over TCP.

@@ -1,4 +1,4 @@
-//! Changes of the settings file while a node runs. This module detects and logs them, and the node applies them.
+//! Settings file reloads. This module detects and logs changes, and the running node applies them.
 
 use hearth_daemon::settings::{FIXED, RELOADED, SettingSources};
 

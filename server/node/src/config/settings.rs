@@ -1,7 +1,7 @@
-//! The declaration of each setting of `hearthd`.
+//! Declarations for all `hearthd` settings.
 //!
 //! One field yields the flag, the environment variable, the key in the file, the line in `--print-config` and the row in
-//! `docs/reference/configuration.md`. Its docstring is the text of `--help`. [`super`] checks how settings combine.
+//! `docs/reference/configuration.md`. Its docstring is the `--help` text. [`super`] checks how settings combine.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use hearth_tls::TLS_DIR_VARIABLE;
 
 use super::{DiskConfig, RdmaListen, parse};
 
-/// Default for `--data-dir`. It is empty if the user has no home folder.
+/// Default for `--data-dir`. It is empty if the user has no home directory.
 static DEFAULT_DATA_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_data_dir().unwrap_or_default());
 static DEFAULT_SOCKET_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_socket_dir().unwrap_or("off".into()));
 static DEFAULT_DIRECTORY_GROUPS: LazyLock<String> =
@@ -46,12 +46,12 @@ pub struct Config {
     /// TOML file with settings. The keys are the names of the flags, with underscores.
     #[arg(long, env = "HEARTH_CONFIG", value_name = "FILE", value_parser = path_value(), help_heading = None)]
     pub config: Option<PathBuf>,
-    /// Name of this node, fixed at the first start. A new node with the name of one that is down takes over its
-    /// votes; the old node may still return. Default: the host name, a hyphen and the port of --listen.
+    /// Name of this node, fixed at the first start. A new node with the same name as a down node replaces it as a voter; the
+    /// old node may still return. Default: the host name, a hyphen and the --listen port.
     #[arg(long, env = "HEARTH_NAME", value_name = "NAME", value_parser = parse::name)]
     pub name: Option<String>,
-    /// Folder for all data of this node. Default: $XDG_DATA_HOME/hearth or ~/.local/share/hearth.
-    // The parser accepts an empty default, because the file may still name a folder.
+    /// Directory for all data on this node. Default: $XDG_DATA_HOME/hearth or ~/.local/share/hearth.
+    // The parser accepts an empty default, because the file may still name a directory.
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
     #[arg(default_value = DEFAULT_DATA_DIR.as_os_str())]
     #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from).try_map(path::expand), hide_default_value = true)]
@@ -64,8 +64,8 @@ pub struct Config {
     #[arg(long, env = "HEARTH_DATA_LISTEN", value_name = "IP:PORT")]
     #[arg(default_value = "127.0.0.1:7401", value_parser = address::parse_socket)]
     pub data_listen: SocketAddr,
-    /// Addresses of the block service over RDMA. `auto` uses the NICs of --rdma-devices with the port of --data-listen,
-    /// unless that is on loopback. 0.0.0.0 uses them with another port. `off` disables RDMA.
+    /// RDMA addresses for the block service. `auto` uses the NICs in --rdma-devices with the --data-listen port, unless that
+    /// is on loopback. 0.0.0.0 uses them with another port. `off` disables RDMA.
     #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
     #[arg(default_value = "auto", value_parser = parse::rdma_listen)]
     pub rdma_listen: RdmaListen,
@@ -73,12 +73,12 @@ pub struct Config {
     /// leaves out the devices with at most half the rate of the rails.
     #[arg(long, env = "HEARTH_RDMA_DEVICES", value_name = "NAME[,NAME]...", default_value = "auto")]
     pub rdma_devices: RdmaDevices,
-    /// Traffic class of copies to other nodes over RoCE, from 0 to 255. Clients choose the class of their own connections.
-    /// Default: $NCCL_IB_TC, or else that of the system.
+    /// Traffic class for copies to other nodes over RoCE, from 0 to 255. Clients choose the class for their own connections.
+    /// Default: $NCCL_IB_TC, or else the system default.
     #[arg(long, env = "HEARTH_RDMA_TRAFFIC_CLASS", value_name = "N")]
     pub rdma_traffic_class: Option<u8>,
-    /// Service level of copies to other nodes over InfiniBand, from 0 to 15. Clients choose the level of their own
-    /// connections. Default: $NCCL_IB_SL, or else that of the subnet manager.
+    /// Service level for copies to other nodes over InfiniBand, from 0 to 15. Clients choose the level for their own
+    /// connections. Default: $NCCL_IB_SL, or else the subnet manager's default.
     #[arg(long, env = "HEARTH_RDMA_SERVICE_LEVEL", value_name = "N", value_parser = value_parser!(u8).range(..=15))]
     pub rdma_service_level: Option<u8>,
     /// Permits a node with --tls-dir to use RDMA. Callers still need their certificates, but the bytes of blocks cross the
@@ -86,9 +86,9 @@ pub struct Config {
     #[arg(long, env = "HEARTH_RDMA_UNENCRYPTED", value_name = "BOOL", num_args = 0..=1)]
     #[arg(value_parser = BoolishValueParser::new())]
     pub rdma_unencrypted: bool,
-    /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients must use
-    /// the same folder. Without TLS, each of them can read every block in memory there. `off` disables it.
-    /// Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
+    /// Directory for the Unix socket through which clients on this host read blocks in shared memory. Clients must use the
+    /// same directory. Without TLS, any such client can read every block in the node's memory. `off` disables it. Default:
+    /// $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
     #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
     #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]
     #[arg(value_parser = path_value().map(parse::folder_or_off), hide_default_value = true)]
@@ -98,8 +98,8 @@ pub struct Config {
     #[arg(long, env = "HEARTH_HTTP_LISTEN", value_name = "IP:PORT")]
     #[arg(default_value = "127.0.0.1:7402", value_parser = address::parse_socket)]
     pub http_listen: SocketAddr,
-    /// Address that serves only /livez and /readyz, without TLS and on a thread of its own, so that probes do not wait
-    /// for other callers of the HTTP service. `off` disables it.
+    /// Address that serves only /livez and /readyz, without TLS and on a dedicated thread, so that probes do not wait for
+    /// other HTTP requests. `off` disables it.
     #[arg(long, env = "HEARTH_PROBE_LISTEN", value_name = "IP:PORT")]
     #[arg(default_value = "off", value_parser = parse::address_or_off)]
     pub probe_listen: OrOff<SocketAddr>,
@@ -114,13 +114,13 @@ pub struct Config {
     #[arg(long, env = "HEARTH_ADVERTISE_HOST", value_name = "HOST")]
     #[arg(value_parser = address::parse_host)]
     pub advertise_host: Option<String>,
-    /// The --listen addresses of other nodes, separated by commas; the address of this node may be among them. A node
-    /// without data joins the cluster that they belong to. Later it finds the others through them if addresses have
-    /// changed. Names are resolved again each time.
+    /// Comma-separated --listen addresses of other nodes; the list may include this node. A node without data joins their
+    /// cluster. Later it uses the list to find the other nodes if addresses have changed. Names are resolved on every
+    /// attempt.
     #[arg(long, env = "HEARTH_JOIN", value_name = "HOST:PORT[,HOST:PORT]...")]
     #[arg(value_parser = list::non_empty(address::parse_host_port))]
     pub(super) join: Vec<CommaList<String>>,
-    /// Number of nodes without data that form a cluster together, if the nodes of --join belong to none. Without this
+    /// Number of nodes without data that form a cluster together, if the --join nodes do not belong to one yet. Without this
     /// flag a node with --join only joins, and a node without --join forms a cluster alone.
     #[arg(long = "expect", env = "HEARTH_EXPECT", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=NODES_MAX as i64))]
@@ -129,8 +129,8 @@ pub struct Config {
     /// cluster that it forms gets this id.
     #[arg(long, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub cluster_id: Option<ClusterId>,
-    /// Name of the cluster that this node forms or must belong to. Engines follow a new cluster of the same name once the
-    /// old one is lost. Default: derived from --join when the cluster forms, or without it from the address of this node.
+    /// Name of the cluster that this node forms or must belong to. Engines follow a new cluster with the same name once the
+    /// old one is lost. Default: derived from --join when the cluster forms, or without it from this node's address.
     #[arg(long, env = "HEARTH_CLUSTER_NAME", value_name = "NAME")]
     // By default, clap would use `From<String>`, which accepts every text.
     #[arg(value_parser = str::parse::<ClusterName>)]
@@ -172,7 +172,7 @@ pub struct Config {
     #[arg(long = "remove-down-after-s", env = "HEARTH_REMOVE_DOWN_AFTER_S", value_name = "SECONDS")]
     #[arg(default_value = "604800", value_parser = parse::seconds_as_ms)]
     pub remove_down_after_ms: u64,
-    /// Size of the memory for blocks. The node allocates all of it at the start.
+    /// Memory reserved for blocks. The node allocates all of it at startup.
     #[arg(long = "host-capacity", env = "HEARTH_HOST_CAPACITY", value_name = "SIZE")]
     #[arg(default_value = "1GiB", value_parser = parse::capacity_bytes)]
     pub host_capacity_bytes: u64,
@@ -185,8 +185,8 @@ pub struct Config {
     #[arg(long = "nvme-capacity", env = "HEARTH_NVME_CAPACITY", value_name = "SIZE")]
     #[arg(default_value = "8GiB", value_parser = parse::capacity_bytes_or_zero, conflicts_with = "slabs")]
     pub nvme_capacity_bytes: u64,
-    /// Mean size of the blocks that clients store. The node needs 256 bytes of memory for each block on disk, and
-    /// checks at its start that it has them. The setting does not limit blocks.
+    /// Mean size of the blocks that clients store. The node needs 256 bytes of memory for each block on disk, and checks at
+    /// startup that this memory is available. The setting does not limit blocks.
     #[arg(long = "expected-block-size", env = "HEARTH_EXPECTED_BLOCK_SIZE", value_name = "SIZE")]
     #[arg(default_value = "1MiB", value_parser = parse::block_bytes)]
     pub expected_block_bytes: u64,
@@ -198,12 +198,12 @@ pub struct Config {
     #[arg(long = "write-budget", env = "HEARTH_WRITE_BUDGET", value_name = "SIZE")]
     #[arg(default_value = "none", value_parser = parse::write_budget, hide_default_value = true)]
     pub write_budget_bytes: OrOff<u64>,
-    /// Makes this node the tier of remote storage. It takes only the blocks that other nodes would evict, and returns those
-    /// that are used again. --data-dir must be an existing folder on the mounted file system. Implies --storage-only.
+    /// Makes this node the remote storage tier. It takes only the blocks that other nodes would evict, and returns those that
+    /// are used again. --data-dir must be an existing directory on the mounted file system. Implies --storage-only.
     #[arg(long, env = "HEARTH_COLD", value_name = "BOOL", num_args = 0..=1)]
     #[arg(value_parser = BoolishValueParser::new())]
     pub cold: bool,
-    /// Keeps this node a separate cache. It neither gives blocks to other nodes for lack of space, nor accepts such blocks.
+    /// Keeps this node a separate cache. It neither moves blocks to other nodes when it is full, nor accepts such blocks.
     /// Replicas and drains are not affected.
     #[arg(long, env = "HEARTH_SEPARATE_CACHE", value_name = "BOOL", num_args = 0..=1)]
     #[arg(value_parser = BoolishValueParser::new())]
@@ -221,9 +221,8 @@ pub struct Config {
     #[arg(long = "shutdown-timeout-s", env = "HEARTH_SHUTDOWN_TIMEOUT_S", value_name = "S")]
     #[arg(default_value = "20", value_parser = parse::seconds_as_ms)]
     pub shutdown_timeout_ms: u64,
-    /// Folder with ca.crt, tls.crt and tls.key. Enables mutual TLS: nodes and clients need certificates of this
-    /// authority. Those of nodes need the DNS name `hearth` and the URI `hearth://node`. The files may change while the
-    /// node runs.
+    /// Directory with ca.crt, tls.crt and tls.key. Enables mutual TLS: nodes and clients need certificates from this CA. Node
+    /// certificates need the DNS name `hearth` and the URI `hearth://node`. The files may change while the node runs.
     #[arg(long, env = TLS_DIR_VARIABLE, value_name = "DIR", value_parser = path_value())]
     pub tls_dir: Option<PathBuf>,
     /// Format of the log on standard error.
@@ -255,7 +254,7 @@ fn default_data_dir() -> Option<PathBuf> {
     Some(home.join(".local/share/hearth"))
 }
 
-/// Returns the folder that an environment variable names; `None` if the variable is unset or empty.
+/// Returns the directory that an environment variable names; `None` if the variable is unset or empty.
 fn folder_in_variable(name: &str) -> Option<PathBuf> {
     std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }

@@ -2,7 +2,7 @@
 
 use hearth_proto::v1;
 
-/// Longest text of facts, in characters. The status of a storage node has to fit into its report to the leader.
+/// Maximum length of a finding's facts, in characters. A storage node's status must fit into its report to the leader.
 const FACTS_CHARS_MAX: usize = 768;
 
 /// What all findings with one code have in common. The fields are those of [`v1::Finding`].
@@ -24,7 +24,7 @@ pub(crate) enum FindingScope {
     /// Every directory node reports the finding, from the replicated state of the cluster. Only the router reports
     /// those about engines.
     Cluster,
-    /// Only a program that calls the nodes can observe the finding.
+    /// Only a process that calls the nodes can observe the finding.
     Caller,
 }
 

@@ -1,4 +1,4 @@
-//! Findings about the certificates that a node uses or sees: its own, its authority's and those of its callers.
+//! Findings about the certificates that a node uses or sees: its own, its CA's and its callers'.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use hearth_tls::{CERTIFICATE_WARNING, CallerCertificate, CertificateOwner, Certi
 use super::rules::collect;
 use super::{catalog, format_validity, list};
 
-/// Number of hosts that a finding names for one certificate. All engines of a tenant may share it.
+/// Maximum number of hosts that a finding names for one certificate. All engines in a tenant may share one certificate.
 const LISTED_HOSTS_MAX: usize = 3;
 
 /// The certificates that a node knows.
@@ -75,7 +75,7 @@ impl CertificateFacts {
         ])
     }
 
-    /// Returns the hosts of each caller's certificate that expires before `end`, ordered by the expiry.
+    /// Returns the hosts that use each caller certificate expiring before `end`, ordered by expiry time.
     fn hosts_by_certificate(
         &self,
         end: SystemTime,
@@ -88,7 +88,7 @@ impl CertificateFacts {
     }
 }
 
-/// Formats the end of a validity as "expires in 3 days" or "expired 2 h ago".
+/// Formats an expiry time as "expires in 3 days" or "expired 2 h ago".
 pub fn format_expiry(expires_at: SystemTime, now: SystemTime) -> String {
     match now.duration_since(expires_at) {
         Ok(elapsed) => format!("expired {} ago", format_validity(elapsed)),
@@ -96,7 +96,7 @@ pub fn format_expiry(expires_at: SystemTime, now: SystemTime) -> String {
     }
 }
 
-/// Names an owner by the role and the folder that `hearth certs renew` takes.
+/// Names an owner by the role and the directory that `hearth certs renew` takes.
 fn describe_owner(owner: &CertificateOwner) -> String {
     let CertificateOwner { role, name } = owner;
     match role.namespace() {

@@ -1,4 +1,4 @@
-//! The stored blocks that a node has discarded when it opened its store.
+//! Stored blocks that the node discarded while opening its store.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ const LOSS_LIFETIME: Duration = Duration::from_secs(86_400);
 /// The facts of the finding `blocks_discarded`.
 #[derive(Debug)]
 pub(crate) struct Discards {
-    /// The damaged indexes of this start and of earlier ones.
+    /// The damaged indexes found at this and earlier starts.
     damaged_indexes: Vec<PathBuf>,
     /// The other losses of this start.
     losses: Vec<String>,

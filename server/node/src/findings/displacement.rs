@@ -1,7 +1,7 @@
-//! The rule that names a namespace whose puts displace the blocks of others. It is pure: time is an argument.
+//! The rule that detects a namespace whose puts displace other namespaces' blocks. It is pure: time is an argument.
 //!
-//! In a full cache all namespaces evict each other's blocks, and at steady rates each loses as much as it displaces. The
-//! rule therefore counts only what a namespace has displaced beyond the displacements of all others.
+//! In a full cache all namespaces evict each other's blocks, and at steady rates each loses as much as it displaces. The rule
+//! therefore counts only what a namespace has displaced beyond all other namespaces' displacements.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,7 +14,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(300);
 const SAMPLES_MAX: usize = 12;
 /// Share of their bytes that the other namespaces may lose to one namespace within the window.
 const LOST_SHARE_MAX: f64 = 0.1;
-/// The displacements of a namespace are one-sided if they exceed those of all others by this factor.
+/// A namespace's displacements are one-sided if they exceed all other namespaces' by this factor.
 const ONE_SIDED_FACTOR: u64 = 4;
 
 /// The displaced bytes of each namespace at regular times.

@@ -1,4 +1,4 @@
-//! The rules for the findings about engines (INV-VISIBLE). They are pure functions of the engines' reports.
+//! Rules for engine findings (INV-VISIBLE). They are pure functions of the engine reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,10 @@ use hearth_text::name::escape;
 use super::catalog::{self, FindingKind};
 use super::{LISTED_MAX, list};
 
-/// Share of a model's loaded and computed tokens that one avoidable cause may have. A healthy cluster has some of each,
-/// for example where a prompt branches for the first time.
+/// Maximum share of a model's loaded and computed tokens that one avoidable cause may account for. A healthy cluster has some
+/// of each, for example where a prompt branches for the first time.
 const LOST_SHARE_MAX: f64 = 0.25;
-/// Number of tokens below which a cause is no finding, so that a few short prompts of an idle model do not raise one.
+/// Minimum token count at which a cause raises a finding, so that a few short prompts to an idle model do not raise one.
 const LOST_TOKENS_MIN: u64 = 1_000;
 
 /// Returns what keeps the running engines from using Hearth.
@@ -52,8 +52,8 @@ fn state_finding(kind: &FindingKind, engines: &[RunningEngine], state: SharingSt
     Some(v1::Finding { facts: escape(&list(facts)?), fix: escape(&fixes.join("; ")), ..kind.with("") })
 }
 
-/// Returns the finding that names the models whose engines have recently computed many tokens for one cause. `lost`
-/// selects that cause. The engines of a model count together, because each may see only one prompt of a pattern.
+/// Returns the finding that names the models whose engines have recently computed many tokens for one cause. `lost` selects
+/// that cause. A model's engines are counted together, because each may see only one prompt of a pattern.
 fn token_finding(
     kind: &FindingKind,
     engines: &[RunningEngine],

@@ -1,19 +1,19 @@
 //! Findings: what is wrong with a node or its cluster, each with a code, the facts and the fix.
 //!
-//! The node decides, and reports its findings in its status and as the metric `hearth_finding`. `hearth doctor`,
+//! The node evaluates the rules, and reports its findings in its status and as the metric `hearth_finding`. `hearth doctor`,
 //! `hearth status`, the console and the alerts only display them.
 //!
 //! | module | content |
 //! |---|---|
 //! | `catalog` | every kind of finding, with its level and its fix |
-//! | `certificates` | the expiry of the certificates of the node, its authority and its callers |
-//! | `discards` | the stored blocks that the node has lost at a start |
-//! | `displacement` | the namespace whose puts evict the blocks of others |
-//! | `engines` | pure functions from the reports of engines to findings |
-//! | `observer` | reads the facts from the parts of a running node |
+//! | `certificates` | expiry of node, CA and caller certificates |
+//! | `discards` | the stored blocks that the node lost at startup |
+//! | `displacement` | the namespace whose puts evict other namespaces' blocks |
+//! | `engines` | pure functions from engine reports to findings |
+//! | `observer` | reads the facts from a running node's components |
 //! | `rules` | pure functions from these facts to findings |
-//! | `summary` | merges the answers of several nodes for display |
-//! | `wear` | drive writes per day, from the history of the written bytes |
+//! | `summary` | merges the responses from several nodes for display |
+//! | `wear` | drive writes per day, from the write history |
 
 mod catalog;
 mod certificates;
@@ -58,12 +58,12 @@ pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
     Some(format!("{} and {} more", listed.join(", "), unlisted.len()))
 }
 
-/// Whether the status that a tenant has received shows that the node serves.
+/// Whether a status, as returned to a tenant, shows that the node is serving.
 pub fn is_ready(status: &v1::ReadStatusResponse) -> bool {
     !status.findings.iter().any(|finding| finding.code == NOT_READY.code)
 }
 
-/// Whether the node of a status follows the leaders of all Raft groups.
+/// Whether the node that reported `status` follows the leader in every Raft group.
 pub(crate) fn has_current_metadata(status: &v1::ReadStatusResponse) -> bool {
     let codes = [METADATA_STOPPED.code, NO_LEADER.code, NOT_READY.code];
     let is_ready = !status.findings.iter().any(|finding| codes.contains(&finding.code.as_str()));

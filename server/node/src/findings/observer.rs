@@ -1,4 +1,4 @@
-//! Reads the facts for findings from the parts of a running node.
+//! Collects the facts for findings from a running node's components.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::telemetry::usage::{NodeUsage, namespace_names};
 
 /// Time for which an event stays a finding. The facts of these findings call it "the last minute".
 const EVENT_WINDOW: Duration = Duration::from_secs(60);
-/// Time between two samples of the counters, and thus the precision of [`EVENT_WINDOW`].
+/// Interval between counter samples, and thus the precision of [`EVENT_WINDOW`].
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of samples that cover [`EVENT_WINDOW`].
 const SAMPLES_MAX: usize = (EVENT_WINDOW.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize;
@@ -169,8 +169,8 @@ impl NodeObserver {
         self.write_budget_bytes
     }
 
-    /// Updates the metrics of drive wear and of findings. Every kind of finding that a node can observe has a series, so
-    /// that a finding that has ended becomes 0.
+    /// Updates the drive wear and finding metrics. Every finding kind that a node can observe has a series, so that a
+    /// resolved finding drops to 0.
     pub(crate) fn refresh_metrics(&self) {
         let wear = self.wear(&self.store.stats());
         gauge!("hearth_nvme_drive_writes_per_day").set(wear.per_day());
@@ -185,8 +185,8 @@ impl NodeObserver {
         }
     }
 
-    /// Adds the current counters to the histories of events and of drive writes, notes the time if new corrupt or
-    /// lost blocks were found, and replaces the list of engines whose KV events do not arrive.
+    /// Adds the current counters to the event and drive-write histories, records the time if new corrupt or lost blocks were
+    /// found, and replaces the list of engines whose KV events do not arrive.
     fn record_sample(&self, disconnected_engines: Vec<String>) {
         let stats = self.store.stats();
         let totals = self.totals(&stats);
@@ -222,7 +222,7 @@ impl NodeObserver {
         WriteSample { uptime: self.started_at.elapsed(), written_bytes: stats.nvme_written_bytes }
     }
 
-    /// Returns the numbers of events since the start of the node.
+    /// Returns the event counts since the node started.
     fn totals(&self, stats: &StoreStats) -> EventCounts {
         EventCounts {
             puts: stats.puts,
@@ -235,7 +235,7 @@ impl NodeObserver {
         }
     }
 
-    /// Collects the current state of this node and its events of the last minute, from which the rules derive the node's
+    /// Collects this node's current state and its events from the last minute, from which the rules derive the node's
     /// findings.
     fn node_facts(&self) -> NodeFacts {
         let cluster = &self.cluster;
@@ -278,8 +278,7 @@ impl NodeObserver {
         }
     }
 
-    /// Collects the state of the cluster from this node's copy of the control state, for the findings about the whole
-    /// cluster.
+    /// Collects the facts for cluster-wide findings from the local copy of the control state.
     fn cluster_facts(&self, groups: Vec<v1::GroupStatus>) -> ClusterFacts {
         let mut members = self.cluster.nodes();
         members.retain(v1::Node::is_expected);
@@ -296,7 +295,7 @@ impl NodeObserver {
     }
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub(crate) fn describe_metrics() {
     describe_gauge!(
         "hearth_nvme_drive_writes_per_day",
@@ -312,7 +311,7 @@ pub(crate) fn describe_metrics() {
     );
 }
 
-/// Returns the numbers of events between two samples of the totals.
+/// Returns the event counts between two samples.
 fn events_between(earlier: EventCounts, later: EventCounts) -> EventCounts {
     EventCounts {
         puts: later.puts.saturating_sub(earlier.puts),

@@ -11,7 +11,7 @@ use super::catalog::{self, FindingKind};
 use super::list;
 use super::wear::DriveWear;
 
-/// Share of the new blocks that may miss the disk. A burst of puts often drops a few writes.
+/// Maximum share of new blocks that may fail to reach the disk. A put burst often drops a few writes.
 const DROPPED_WRITES_SHARE_MAX: f64 = 0.1;
 /// Share of a pin quota from which on it is nearly used up.
 const PIN_QUOTA_SHARE_MAX: f64 = 0.9;
@@ -23,7 +23,7 @@ const LOST_HIT_RATE_MIN: f64 = 0.05;
 const LOST_HIT_RATE_MAX: f64 = 0.15;
 /// A capacity suffices if it gains this share of the hits that the largest one gains.
 const SUFFICIENT_GAIN_SHARE: f64 = 0.85;
-/// Number of voters with which a group survives the loss of one.
+/// Number of voters that a group needs to survive losing one.
 const VOTERS_MIN: usize = 3;
 
 /// What a node knows about itself.
@@ -55,7 +55,7 @@ pub(super) struct NodeFacts {
     /// The namespace that has recently taken the space of others, with the amount.
     pub(super) displacement: Option<String>,
     pub(super) under_replicated_blocks: u64,
-    /// Names of the nodes that clients of this node have reported as slow.
+    /// Names of the nodes that this node's clients have reported as slow.
     pub(super) slow_nodes: Vec<String>,
     /// Why RDMA devices are unused, each with its fix.
     pub(super) rdma_problems: Vec<String>,
@@ -162,8 +162,7 @@ impl NodeFacts {
         Some(format!("{} MiB in use", memory_bytes >> 20))
     }
 
-    /// Returns the facts of a finding if more than [`DROPPED_WRITES_SHARE_MAX`] of the last minute's puts did not reach
-    /// the disk.
+    /// Returns a finding's facts if more than [`DROPPED_WRITES_SHARE_MAX`] of the last minute's puts did not reach the disk.
     fn dropped_writes(&self) -> Option<String> {
         let EventCounts { puts, dropped_writes, .. } = self.last_minute;
         if dropped_writes as f64 <= puts as f64 * DROPPED_WRITES_SHARE_MAX {
@@ -185,7 +184,7 @@ impl NodeFacts {
         Some(format!("{:.1} drive writes per day", self.wear.per_day()))
     }
 
-    /// Returns the facts of a finding if blocks of this node wait for a missing replica.
+    /// Returns a finding's facts if blocks on this node are missing a replica.
     fn missing_replicas(&self) -> Option<String> {
         let blocks = count(self.under_replicated_blocks, "blocks to copy")?;
         Some(format!("{blocks}, {} failed copies in the last minute", self.last_minute.copy_failures))
@@ -210,8 +209,8 @@ impl ClusterFacts {
         ])
     }
 
-    /// Returns the capacity that would keep the blocks of the sessions, as the facts of a finding, if many of them are
-    /// evicted before their next use.
+    /// If many session blocks are evicted before their next use, returns a finding's facts with the capacity needed to keep
+    /// them.
     fn missing_capacity(&self) -> Option<String> {
         let now = self.hit_rates.iter().find(|point| point.capacity_factor == 1.0)?;
         let best = self.hit_rates.last()?;
@@ -248,8 +247,7 @@ impl ClusterFacts {
         list(duplicates.map(describe_node))
     }
 
-    /// Returns the facts of a finding if a cluster of several nodes has a group with too few voters to survive the loss
-    /// of one.
+    /// Returns a finding's facts if a multi-node cluster has a group with too few voters to survive losing one.
     fn few_voters(&self) -> Option<String> {
         let voters = self.groups.iter().map(|group| group.voters.len()).min()?;
         // A single node is a complete cluster.

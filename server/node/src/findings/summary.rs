@@ -1,4 +1,4 @@
-//! One list of findings from the answers of several nodes, for `hearth doctor`, `hearth status` and the console.
+//! Merges several nodes' responses into one list of findings, for `hearth doctor`, `hearth status` and the console.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ const EVALUATED_PUT_BYTES_MIN: f64 = (64 << 20) as f64;
 /// The causes that write a block once for each copy that the operator has asked for, including that of a cold node.
 const EXPECTED_WRITE_CAUSES: [WriteCause; 3] = [WriteCause::Puts, WriteCause::Replicas, WriteCause::Moves];
 
-/// A node with its status, or with the reason why it did not answer.
+/// A node with its status, or with the reason why it did not respond.
 pub type StatusResponse<'a> = (&'a v1::Node, Result<&'a v1::ReadStatusResponse, String>);
 
-/// Returns one finding for each code, errors first. The facts of a finding about single nodes name these nodes.
+/// Returns one finding for each code, errors first. A per-node finding names the affected nodes in its facts.
 ///
-/// Three findings are added that no node can observe itself: nodes that do not answer, nodes of different versions, and
-/// the ratio of all writes to all puts.
+/// Three findings are added that no node can observe itself: unresponsive nodes, mixed versions, and the ratio of all writes
+/// to all puts.
 pub fn summarize(answers: &[StatusResponse<'_>]) -> Vec<v1::Finding> {
     let mut silent_nodes = Vec::new();
     let mut names_by_version: BTreeMap<&str, Vec<String>> = BTreeMap::new();

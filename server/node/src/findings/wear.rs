@@ -1,7 +1,7 @@
-//! The wear of a node's drives, in drive writes per day.
+//! Drive wear, in drive writes per day.
 //!
-//! One drive write is the capacity of the disk tier. A drive that is larger than its slab wears more slowly than that, but
-//! a node cannot know what else writes to it. The history is in memory, so it begins again when the node restarts.
+//! One drive write is the disk tier's capacity. A drive that is larger than its slab wears more slowly than that, but a node
+//! cannot know what else writes to it. The history is in memory, so it resets when the node restarts.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,13 +13,14 @@ pub const DRIVE_WRITES_PER_DAY_MAX: f64 = 3.0;
 const DAY: Duration = Duration::from_secs(86_400);
 /// Time between two samples. The history then covers a day to within 1%, with 145 samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(600);
-/// Shortest time from which a day is extrapolated. The first seconds of a burst would give thousands of drive writes.
+/// Shortest period from which a day is extrapolated. The first seconds of a burst would extrapolate to thousands of drive
+/// writes.
 const EXTRAPOLATED_SPAN_MIN: Duration = Duration::from_secs(3_600);
 
-/// The writes of the last day, or of the time since the start of the node if that is shorter.
+/// The writes in the last day, or since the node started if that is more recent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DriveWear {
-    /// The written bytes as a multiple of the capacity of the disk tier.
+    /// Bytes written, as a multiple of the disk tier's capacity.
     pub(super) drive_writes: f64,
     /// The time in which they were written.
     pub(super) span: Duration,
@@ -49,7 +50,7 @@ pub(super) struct WriteSample {
 /// The samples of the last day, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct WriteHistory {
-    /// The start of the measured time. During the first day, it is the start of the node.
+    /// The start of the measurement window. During the first day, this is when the node started.
     oldest: WriteSample,
     later: VecDeque<WriteSample>,
 }

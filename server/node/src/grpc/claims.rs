@@ -26,7 +26,7 @@ pub(crate) struct ClaimService {
 
 impl ClaimService {
     /// Returns the index of the first block in `keys` that no node has; `None` if all are stored. Fails if a block looks
-    /// missing and the directory has not answered.
+    /// missing and the directory has not responded.
     ///
     /// The blocks at `present_indexes` count as stored, because an earlier claim has found them although this node's
     /// lookups do not show them yet.
@@ -45,8 +45,8 @@ impl ClaimService {
             if is_stored {
                 continue;
             }
-            // Without an answer of the directory, every block on another node looks missing. Claiming them one after the
-            // other would turn a refused read into several writes.
+            // Without a directory response, every block on another node looks missing. Claiming them one after the other
+            // would turn a refused read into several writes.
             let has_directory_answered = !answer.applied.is_empty();
             if !has_directory_answered {
                 let detail = "the lookup before the claim got no response".into();
@@ -59,8 +59,8 @@ impl ClaimService {
 }
 
 impl Claims for ClaimService {
-    /// Claims the first block of a chain that no node has. The response has the number of stored blocks before that
-    /// block, and either the grant or the client that has the claim. If all blocks are stored, nothing is claimed.
+    /// Claims the first block in a chain that no node has. The response has the number of stored blocks before that block,
+    /// and either the grant or the client that holds the claim. If all blocks are stored, nothing is claimed.
     async fn claim_block(
         &self,
         request: Request<v1::ClaimBlockRequest>,
@@ -132,8 +132,8 @@ impl Claims for ClaimService {
         Ok(Response::new(v1::ReleaseClaimResponse { released }))
     }
 
-    /// Waits until a block is stored or its claim has ended. If the wait ends first, the response names the client that
-    /// still has the claim.
+    /// Waits until a block is stored or its claim has ended. If the wait times out first, the response names the client that
+    /// still holds the claim.
     async fn watch_claim(
         &self,
         request: Request<v1::WatchClaimRequest>,
@@ -157,7 +157,7 @@ impl Claims for ClaimService {
     }
 }
 
-/// Returns when a watch ends: after `wait_ms`, but no later than the deadline of its call. Zero waits until the deadline.
+/// Returns when a watch ends: after `wait_ms`, but no later than the call's deadline. Zero waits until the deadline.
 fn end_of_watch(wait_ms: u64, deadline: Instant) -> Instant {
     if wait_ms == 0 {
         return deadline;

@@ -1,4 +1,4 @@
-//! The Directory service: lookups of blocks and the list of nodes.
+//! The Directory service: block lookups and the node list.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -24,7 +24,7 @@ use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
-/// Answers from the directory and from the store of this node.
+/// Serves requests from the directory and the local store.
 #[derive(Clone)]
 pub(crate) struct DirectoryService {
     pub(crate) cluster: Cluster,
@@ -37,10 +37,10 @@ pub(crate) struct DirectoryService {
 }
 
 impl Directory for DirectoryService {
-    /// Returns the replicas of each block of a chain, with the addresses of their nodes.
+    /// Returns the replicas of each block in a chain, with their node addresses.
     ///
-    /// If the lookup precedes a put, the response also names the nodes that should receive the new blocks for which this
-    /// node lacks space. Other lookups count in the metrics of hits and misses.
+    /// If the lookup precedes a put, the response also names the nodes that should receive the new blocks for which this node
+    /// has no space. Other lookups count in the hit and miss metrics.
     async fn lookup_blocks(
         &self,
         request: Request<v1::LookupBlocksRequest>,
@@ -148,10 +148,10 @@ struct LookupBlocks {
 struct BlockRun {
     /// Positions among all blocks.
     blocks: Range<usize>,
-    /// Number of blocks for which one key of the request stands.
+    /// Number of blocks that each request key represents.
     parts: usize,
     is_use: bool,
-    /// False for a search, and for the lookup of a get or a put, which repeats that of the engine.
+    /// False for a search, and for the lookup within a get or a put, which repeats the engine's lookup.
     counts_in_hit_rate: bool,
 }
 
@@ -215,7 +215,7 @@ fn mark_remote_replicas(blocks: &mut [v1::BlockReplicas], nodes: &[v1::Node]) {
     }
 }
 
-/// Returns the replicas of the part that limits the load of a segment: a missing one, or else one on the slowest tier.
+/// Returns the replicas of the part that limits a segment's load: a missing one, or else one on the slowest tier.
 fn least_available(parts: &[v1::BlockReplicas]) -> v1::BlockReplicas {
     let fastest_tier = |part: &&v1::BlockReplicas| {
         part.replicas.iter().map(|replica| replica.tier).min().unwrap_or(i32::MAX)
@@ -268,7 +268,7 @@ impl DirectoryService {
         blocks
     }
 
-    /// Returns the positions of the blocks for which this node cannot answer alone. `local` has its own replicas.
+    /// Returns the positions of the blocks that this node cannot resolve alone. `local` holds the local replicas.
     fn positions_to_ask(
         &self,
         namespace: NamespaceId,
@@ -321,8 +321,8 @@ impl DirectoryService {
         }
     }
 
-    /// Returns the descriptions of all nodes whose ids occur in the replicas or the overflow of a lookup's answer, so
-    /// that the client has their addresses.
+    /// Describes every node that a lookup response names as a replica or overflow target, so that the client has their
+    /// addresses.
     fn named_nodes(&self, blocks: &[v1::BlockReplicas], overflow: &[v1::PutOverflow]) -> Vec<v1::Node> {
         let mut node_ids = BTreeSet::new();
         for block in blocks {
@@ -364,7 +364,7 @@ impl DirectoryService {
     }
 }
 
-/// Parses the freshness that a request requires of its answer.
+/// Parses the freshness that a request requires from its response.
 ///
 /// # Errors
 /// `InvalidArgument` if the request names more groups than a cluster can have, or uses a kind of freshness
@@ -385,8 +385,7 @@ fn freshness_of(message: Option<v1::Freshness>) -> Result<Freshness, Status> {
     Ok(freshness)
 }
 
-/// Converts the error of a read. `Aborted` means that the answer is not available now,
-/// although the node works.
+/// Converts a read error to a status. `Aborted` means that the node is healthy but the result is temporarily unavailable.
 fn status_of(error: &ReadError) -> Status {
     match error {
         ReadError::UnknownGroup { .. } => Status::invalid_argument(error.to_string()),

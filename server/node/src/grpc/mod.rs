@@ -1,4 +1,4 @@
-//! gRPC services for the metadata of the cluster, and the authorization of all gRPC calls.
+//! gRPC services for cluster metadata, and authorization for all gRPC calls.
 
 mod admin;
 pub(crate) mod auth;

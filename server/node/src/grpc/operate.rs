@@ -1,4 +1,4 @@
-//! The Operate service: administration of the cluster through any of its members.
+//! The Operate service: cluster administration through any member.
 
 use std::time::Instant;
 
@@ -76,7 +76,7 @@ impl Operate for OperateService {
         &self,
         request: Request<v1::ReadDirectoryRequest>,
     ) -> Result<Response<v1::ReadDirectoryResponse>, Status> {
-        // Without a leader the last known state is the best answer.
+        // Without a leader, the last known state is the best available response.
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
         Ok(Response::new(self.cluster.directory_status()))
     }

@@ -1,4 +1,4 @@
-//! The Retention service: pins and prefetch of blocks.
+//! The Retention service: block pins and prefetch.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,7 +100,7 @@ impl RetentionRpc for RetentionService {
         Ok(Response::new(v1::PrefetchBlocksResponse { outcomes }))
     }
 
-    /// Copies blocks of another node to this node's memory, and returns the state of each.
+    /// Copies blocks from another node into local memory, and returns each block's state.
     async fn fetch_blocks(
         &self,
         request: Request<v1::FetchBlocksRequest>,

@@ -1,12 +1,12 @@
-//! The answer to a call that this build does not have.
+//! The response to a call that this build does not implement.
 
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;
 use tonic::{Code, Status};
 
-/// Middleware that adds a message to the status of an unknown service or method. The status of tonic has none, so a
-/// caller of another build would report an empty reason.
+/// Middleware that adds a message to the status for an unknown service or method. tonic's status has none, so a caller
+/// running a different build would report an empty reason.
 pub(crate) async fn explain(request: Request, next: Next) -> Response {
     let uri = request.uri().clone();
     let response = next.run(request).await;

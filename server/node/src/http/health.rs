@@ -1,5 +1,5 @@
-//! Health of the node, as `/readyz` and `/metrics` report it. It can be queried before the parts of the node
-//! are open and while they close.
+//! Node health, as reported by `/readyz` and `/metrics`. It can be queried before the node's components are open and while
+//! they close.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +18,7 @@ use crate::telemetry::metrics::{NodeMetrics, lookups, namespaces};
 /// Time between two checks for faults, and thus the precision of their timestamps.
 const FAULT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Readiness state of the node and the sources of its metrics.
+/// The node's readiness state and metric sources.
 #[derive(Default)]
 pub(crate) struct NodeHealth {
     /// Set once the block store and the metadata plane are open.
@@ -28,7 +28,7 @@ pub(crate) struct NodeHealth {
     waiting: Mutex<Option<String>>,
 }
 
-/// The sources of health and metrics that exist only after the start of the node.
+/// The health and metric sources that exist only after the node has started.
 struct OpenParts {
     cluster: Cluster,
     metrics: NodeMetrics,
@@ -101,8 +101,8 @@ impl NodeHealth {
         }
     }
 
-    /// Checks for new faults at regular intervals until the future is dropped, so that their recorded times do not depend
-    /// on when `/metrics` is read. Returns at once if [`Self::set_open`] was not called yet.
+    /// Checks for new faults at regular intervals until the future is dropped, so that their recorded times do not depend on
+    /// when `/metrics` is read. Returns immediately if [`Self::set_open`] was not called yet.
     pub(crate) async fn follow_faults(&self) {
         let Some(parts) = self.parts.get() else { return };
         loop {

@@ -1,5 +1,4 @@
-//! HTTP service: health, metrics and version (`/livez /readyz /metrics /version`), the web console, and the
-//! routes of the router.
+//! HTTP service: health, metrics and version (`/livez /readyz /metrics /version`), the web console, and the router's routes.
 
 mod console;
 mod health;
@@ -78,7 +77,7 @@ impl HttpState {
     }
 }
 
-/// The latest text of the metrics. Rendering takes milliseconds, so the requests of a short time share it.
+/// The most recently rendered metrics. Rendering takes milliseconds, so requests within a short interval share the result.
 #[derive(Clone, Default)]
 pub(crate) struct RenderedMetrics {
     latest: Arc<Mutex<Option<MetricsText>>>,
@@ -93,8 +92,8 @@ struct MetricsText {
     rendered_at: Instant,
 }
 
-/// Returns all routes of the HTTP service, each with its access check. Pages of other sites may call only the routes for
-/// health, metrics and version, and link to the console. Also registers the descriptions of the metrics.
+/// Returns all HTTP routes, each with its access check. Pages on other sites may call only the routes for health, metrics and
+/// version, and link to the console. Also registers the metric descriptions.
 pub(crate) fn routes(state: HttpState) -> Router {
     // The exporter is installed by now. It would not have received descriptions that were registered earlier.
     crate::telemetry::metrics::describe_metrics();
@@ -141,7 +140,7 @@ fn health_routes(health: Arc<NodeHealth>) -> Router {
     Router::new().route("/livez", get(live)).route("/readyz", get(ready)).with_state(health)
 }
 
-/// Middleware that runs a request's handler on `threads` instead of the connection's own thread. That thread also answers
+/// Middleware that runs a request's handler on `threads` instead of the connection's own thread. That thread also serves
 /// health probes, which a slow handler must not delay.
 async fn offload(State(threads): State<Handle>, request: Request, next: Next) -> Response {
     // `/health` is a health probe too, and stays on this thread. It passes this middleware only because it has Dynamo's
@@ -188,7 +187,7 @@ async fn ready(State(health): State<Arc<NodeHealth>>) -> (StatusCode, String) {
     }
 }
 
-/// Answers `/metrics`. Callers that may not read the names of models and tenants receive no series with such names.
+/// Serves `/metrics`. Callers that may not read model and tenant names receive no series with such names.
 async fn metrics(State(state): State<HttpState>, Extension(peer): Extension<HttpPeer>) -> impl IntoResponse {
     let metrics = state.render_metrics();
     let metrics = if state.access.may_read_names(&peer) { metrics.complete } else { metrics.without_names };

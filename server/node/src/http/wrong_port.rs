@@ -1,4 +1,4 @@
-//! The answer to a gRPC call that arrives at an HTTP port, because the client's address has the wrong port.
+//! The response to a gRPC call that arrives at an HTTP port, because the client's address has the wrong port.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::NodeHealth;
 /// Response header with the port of the node's gRPC services.
 const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
 
-/// Middleware that answers a gRPC call at an HTTP port with an error that names the node's gRPC port. The caller would
+/// Middleware that responds to a gRPC call at an HTTP port with an error that names the node's gRPC port. The caller would
 /// otherwise report only that the response has no gRPC status. Other requests pass unchanged.
 pub(super) async fn explain(State(health): State<Arc<NodeHealth>>, request: Request, next: Next) -> Response {
     let content_type = request.headers().get(header::CONTENT_TYPE);

@@ -1,4 +1,4 @@
-//! The RDMA addresses that a node has failed to use or has lost, and when it tries them again. Pure.
+//! Failed and lost RDMA addresses, and their retry times. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

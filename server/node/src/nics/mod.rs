@@ -1,8 +1,9 @@
-//! The RDMA devices of a node, which come and go while it runs.
+//! A node's RDMA devices, which can appear and disappear at run time.
 //!
-//! The node scans its host at intervals. At a new address it connects to itself, registers the arena, listens, and only
-//! then advertises it. It gives an address up when the device or the address has left the host. A port whose link fails
-//! keeps its place in the list, because clients pair their NICs with the node's by position, and avoid a dead one themselves.
+//! The node scans its host periodically. For each new address it connects to itself, registers the arena, listens, and only
+//! then advertises the address. It drops an address when the device or the address disappears from the host. A port whose
+//! link fails keeps its place in the list, because clients pair their NICs with the node's by position, and avoid a dead one
+//! themselves.
 
 mod failures;
 
@@ -28,7 +29,7 @@ use crate::config::Config;
 
 /// Interval at which the node releases devices that were removed. Some drivers wait for that before they can be unloaded.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval of the scans, each of which reads up to 256 files for each port.
+/// Scan interval. Each scan reads up to 256 files per port.
 const SCAN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The RDMA devices that a node uses now.
@@ -60,7 +61,7 @@ struct ServedAddress {
 
 #[derive(Default)]
 struct ScanResult {
-    /// In the order of the PCI bus, or of `--rdma-listen`.
+    /// In PCI bus order, or in `--rdma-listen` order.
     addresses: Vec<SocketAddr>,
     addresses_for_copies: Vec<IpAddr>,
     problems: Vec<String>,
@@ -100,7 +101,7 @@ impl Nics {
         scanned.await.ok()
     }
 
-    /// Follows the changes of the host's devices, and reports them to the cluster. Returns only when the runtime ends.
+    /// Monitors the host's devices, and reports changes to the cluster. Runs until the runtime shuts down.
     pub(crate) async fn follow(self: Arc<Self>, cluster: Cluster) {
         let mut scanned_at = Instant::now();
         loop {
@@ -226,7 +227,7 @@ impl Nics {
         });
     }
 
-    /// Tries to serve at the `wanted` addresses that are new, or whose pause has ended.
+    /// Tries to serve at the `wanted` addresses that are new, or whose backoff has expired.
     fn add_addresses(&self, state: &mut ScanState, wanted: &[SocketAddr], ports: &HostPorts) {
         let mut new_addresses = wanted.to_vec();
         new_addresses.retain(|address| {

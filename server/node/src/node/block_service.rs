@@ -43,10 +43,10 @@ pub(crate) struct StoreService {
     pub(crate) member: Member,
     pub(crate) pool: Arc<Pool>,
     pub(crate) purger: Arc<Purger>,
-    /// Arena bytes of blocks that puts wait for until they are durable. On a slow disk, the rest of the arena still accepts
-    /// other puts. All transports share the budget.
+    /// Budget for the arena bytes held by puts that are waiting for durability. On a slow disk, the rest of the arena still
+    /// accepts other puts. All transports share the budget.
     pub(crate) durable_budget: MemoryBudget,
-    /// The runtime of each NUMA node by its number. Its threads take slots from that node's range of the arena.
+    /// One runtime per NUMA node, keyed by node number. Its threads take slots from that node's arena range.
     pub(crate) numa_runtimes: BTreeMap<u32, Handle>,
 }
 
@@ -157,7 +157,7 @@ impl BlockService for StoreService {
         ack: AckLevel,
         deadline: Instant,
     ) -> Result<PutSlot, BlockStatus> {
-        // The connection drops this future if no slot is free in time, and answers with this status.
+        // The connection drops this future if no slot is free in time, and responds with this status.
         let status_if_dropped = match ack {
             AckLevel::Host => BlockStatus::Full,
             AckLevel::Durable => BlockStatus::Overloaded,
@@ -181,10 +181,10 @@ impl BlockService for StoreService {
         reserved: PutSlot,
         deadline: Instant,
     ) -> Result<PutAck, BlockStatus> {
-        // The share of the durable budget and the admission are both held until the put ends.
+        // The durable budget permit and the admission permit are both held until the put completes.
         let PutSlot { mut slot, durable_permit: _durable_permit, started_at } = reserved;
         let Some(_admitted) = self.admission.admit() else {
-            // After this answer, the client puts the block on another node.
+            // After this response, the client puts the block on another node.
             return Err(BlockStatus::Full);
         };
 
@@ -204,7 +204,7 @@ impl BlockService for StoreService {
         Ok(PutAck { generation: outcome.generation, existed: outcome.existed })
     }
 
-    /// Answers a put whose bytes the client has not sent, by applying its retention and durability to the stored block.
+    /// Handles a put whose bytes the client has not sent, by applying its retention and durability to the stored block.
     /// `Miss` means that this node cannot do that, and the client has to send the bytes.
     async fn put_stored(
         &self,
@@ -291,7 +291,7 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
-    /// Records a successful get, and returns its answer. The get's duration is measured until the returned lease is
+    /// Records a successful get, and returns its response. The get's duration is measured until the returned lease is
     /// dropped. Reads over the network also count towards the block's popularity.
     fn record_hit(&self, id: &BlockId, lease: Lease, started_at: Instant) -> GetHit<GetLease> {
         self.metrics.count_get(lease.len());
@@ -300,7 +300,7 @@ impl StoreService {
         }
         let timer = self.metrics.time_get(lease.tier(), started_at);
         GetHit {
-            // Clients measure the speed of each tier, and the memory of a cold node holds blocks only in passing.
+            // Clients measure each tier's speed, and a cold node keeps blocks in memory only temporarily.
             tier: if self.pool.is_cold() { Tier::Remote } else { lease.tier() },
             generation: lease.generation(),
             crc32: lease.crc32(),
@@ -346,9 +346,8 @@ impl StoreService {
 
     /// Stores a block, and counts the put as failed if the store refuses it.
     ///
-    /// If the key is already stored with other bytes of the same length, the first version stays and receives the
-    /// retention and the durability of this put. That is no error, because GPUs round differently when they compute a
-    /// block again.
+    /// If the key is already stored with different bytes of the same length, the first version stays and receives this put's
+    /// retention and durability. That is not an error, because GPUs round differently when they recompute a block.
     async fn put_block(
         &self,
         id: BlockId,
@@ -374,9 +373,9 @@ impl StoreService {
         }
     }
 
-    /// Applies the retention and the durability of a put to a block that is already stored, without receiving its bytes.
-    /// Returns `None` if the block is not stored. A stored block of another length is a conflict, which is counted for
-    /// the operator.
+    /// Applies a put's retention and durability to a block that is already stored, without receiving its bytes. Returns
+    /// `None` if the block is not stored. A stored block with a different length is a conflict, which is counted for the
+    /// operator.
     async fn repeat_put(
         &self,
         id: BlockId,
@@ -390,7 +389,7 @@ impl StoreService {
         outcome
     }
 
-    /// The retention of a client's block: its own, or else the default of its namespace.
+    /// Returns the retention that the client requested, or else the namespace default.
     fn retention_of(&self, namespace: NamespaceId, request: &PutRequest) -> Retention {
         if request.retention == Retention::default() {
             return self.cluster.default_retention(namespace);
@@ -467,7 +466,7 @@ impl PutSlot {
 }
 
 impl PutFailureGuard {
-    /// Ends the guard without counting a failure.
+    /// Consumes the guard without counting a failure.
     fn disarm(self) {
         std::mem::forget(self);
     }

@@ -1,5 +1,5 @@
-//! Threads that transfer block data. They have a runtime of their own, so that a lookup or a Raft message
-//! never waits behind a large transfer (INV-BOUND: control traffic still flows).
+//! Threads that transfer block data. They have a dedicated runtime, so that a lookup or a Raft message never waits behind a
+//! large transfer (INV-BOUND: control traffic still flows).
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -52,8 +52,8 @@ impl DataPlane {
         self.numa_threads.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
-    /// Starts to serve blocks over TCP, on the threads of the data plane. The service runs until `stop` is
-    /// cancelled, whether or not the returned future is polled. That future ends when all requests have drained.
+    /// Starts serving blocks over TCP, on the data plane threads. The service runs until `stop` is cancelled, whether or not
+    /// the returned future is polled. That future completes when all requests have drained.
     pub(crate) fn serve(
         &self,
         listener: TcpListener,
@@ -72,9 +72,9 @@ impl DataPlane {
         TcpListener::from_std(listener).map_err(block_service_failed)
     }
 
-    /// Creates a Unix socket in `dir`, and starts to serve blocks through shared memory to clients on this host until
-    /// `stop` is cancelled. The returned future ends with the service. The socket is named after the
-    /// advertised address of the block service, so that clients can find it.
+    /// Creates a Unix socket in `dir`, and starts serving blocks through shared memory to clients on this host until `stop`
+    /// is cancelled. The returned future completes when the service stops. The socket is named after the block service's
+    /// advertised address, so that clients can find it.
     pub(crate) fn serve_shm(
         &self,
         dir: &Path,
@@ -93,7 +93,7 @@ impl DataPlane {
         }))
     }
 
-    /// Starts to serve blocks over RDMA until `stop` is cancelled. The returned future ends when all requests have
+    /// Starts serving blocks over RDMA until `stop` is cancelled. The returned future completes when all requests have
     /// drained.
     pub(crate) fn serve_rdma(
         &self,
@@ -113,7 +113,7 @@ impl DataPlane {
         self.threads.handle()
     }
 
-    /// Waits until the threads have ended and everything that they own is dropped.
+    /// Waits until the threads have exited and everything that they own is dropped.
     pub(crate) async fn stop(&mut self) {
         self.threads.stop().await;
         for threads in self.numa_threads.values_mut() {

@@ -1,5 +1,5 @@
-//! The parts of a node that run before its store and its cluster are open: HTTP, the router, and the tasks that follow the
-//! files with settings and certificates.
+//! The node components that run before the store and the cluster are open: HTTP, the router, and the tasks that watch the
+//! settings and certificate files.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,21 +42,21 @@ pub(super) struct HttpListeners {
     pub(super) probes: Option<TcpListener>,
 }
 
-/// The threads of HTTP and of the router. HTTP has few of them, so that the other cores remain for blocks and Raft.
+/// The HTTP and router threads. HTTP gets only a few, so that the other cores remain available for blocks and Raft.
 pub(super) struct ServiceThreads {
     router: ThreadPool,
-    /// Accepts connections and answers health probes.
+    /// Accepts connections and serves health probes.
     http: ThreadPool,
     /// Serves the separate listener for probes, if there is one.
     probes: Option<ThreadPool>,
-    /// Answers the other requests.
+    /// Serves all other requests.
     pub(super) handlers: ThreadPool,
 }
 
 impl Frontend {
-    /// Starts the HTTP service, the listener for probes, and the tasks that follow the settings file, the certificates
-    /// and the console's counters. Adds all of them to `tasks`; they end when `stop` is cancelled. Returns the state
-    /// through which the parts that start later reach these services.
+    /// Starts the HTTP service, the probe listener, and the tasks that watch the settings file, the certificates and the
+    /// console's counters. Adds them all to `tasks`; they exit when `stop` is cancelled. Returns the state through which the
+    /// components that start later reach these services.
     pub(super) fn start(
         config: &Config,
         tls: Option<Tls>,
@@ -100,7 +100,7 @@ impl Frontend {
 }
 
 impl ServiceThreads {
-    /// Starts the threads of the router and of HTTP, and one for health probes if they have a listener of their own.
+    /// Starts the router and HTTP threads, and a health probe thread if probes have a dedicated listener.
     pub(super) fn start(config: &Config) -> Result<Self, NodeError> {
         let probes = match config.probe_listen {
             Some(_) => Some(start_threads("hearth-probes", 1, "probe")?),
@@ -114,7 +114,7 @@ impl ServiceThreads {
         })
     }
 
-    /// Waits until the threads have ended and everything that they own is dropped.
+    /// Waits until the threads have exited and everything that they own is dropped.
     pub(super) async fn stop(&mut self) {
         self.router.stop().await;
         self.http.stop().await;
@@ -130,8 +130,7 @@ fn start_threads(name: &str, count: usize, service: &'static str) -> Result<Thre
     ThreadPool::start(name, Some(count)).map_err(|error| listener_failed(service, &error))
 }
 
-/// Number of threads that process KV events of engines. A burst of events leaves most cores
-/// to the other work.
+/// Number of threads that process engine KV events. An event burst leaves most cores free for other work.
 fn router_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4))
 }

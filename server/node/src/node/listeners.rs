@@ -1,4 +1,4 @@
-//! Listening sockets of a node, and the addresses that the node advertises for them.
+//! A node's listening sockets and their advertised addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
@@ -61,8 +61,8 @@ fn bind_tcp(setting: &'static str, address: SocketAddr) -> Result<TcpListener, N
     listen(address).map_err(|source| NodeError::Bind { setting, address, source })
 }
 
-/// Listens with a long backlog. All nodes connect to a new leader at once, and the kernel drops the attempts beyond the
-/// default of 128, which TCP repeats only after a second.
+/// Listens with a long backlog. All nodes connect to a new leader concurrently, and the kernel drops the attempts beyond the
+/// default of 128, which TCP retries only after a second.
 fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

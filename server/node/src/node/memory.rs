@@ -1,7 +1,7 @@
 //! Memory checks for the arena.
 //!
-//! A node allocates its whole arena at the start. If memory runs out on the host, the kernel should kill this
-//! process and not an engine.
+//! A node allocates its whole arena at startup. If memory runs out on the host, the kernel should kill this process and not
+//! an engine.
 
 use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ pub(crate) fn prefer_for_oom_kill() {
 
 /// Lets this thread and its future children lock as much memory as the process is entitled to. RDMA locks the arena.
 ///
-/// In the image, the program has the capability `IPC_LOCK` as permitted but not as effective, because the kernel would
+/// In the image, the binary has the capability `IPC_LOCK` as permitted but not as effective, because the kernel would
 /// otherwise refuse to start it in a container without that capability. *Source*: capabilities(7).
 pub(crate) fn permit_locking() {
     let limit = getrlimit(Resource::Memlock);
@@ -67,7 +67,7 @@ fn warn_of_gpu_memory() {
     }
 }
 
-/// The number of reserved huge pages of the size that the arena uses. The default size is 512 MiB on many arm64 hosts.
+/// The number of reserved huge pages in the arena's page size. The default size is 512 MiB on many arm64 hosts.
 const HUGE_PAGES_FILE: &str = "/sys/kernel/mm/hugepages/hugepages-2048kB/nr_hugepages";
 const HUGE_PAGE_BYTES: u64 = 2 << 20;
 
@@ -76,15 +76,15 @@ const HUGE_PAGE_BYTES: u64 = 2 << 20;
 const PROCESS_BYTES: u64 = 320 << 20;
 /// Memory for each processor: the stacks, buffers and heaps of its threads. This is an estimate.
 const CPU_BYTES: u64 = 8 << 20;
-/// The page tables take 1/N of the arena, where N is this value: 8 bytes for each page of 4 KiB.
+/// The page tables take 1/N of the arena, where N is this value: 8 bytes per 4 KiB page.
 const PAGE_TABLE_DIVISOR: u64 = 512;
-/// Bytes in a NIC's tables for each page of the arena: an entry of 8 bytes in each of the two registrations.
+/// NIC table bytes per arena page: an 8-byte entry in each of the two registrations.
 const NIC_ENTRY_BYTES: u64 = 16;
 /// Memory for the metadata of a block on disk: 121 bytes in the store's index and 96 in the directory, rounded up.
 const BLOCK_METADATA_BYTES: u64 = 256;
 
-/// Longest wait for engines to release the arena of the previous run. The shared memory may belong to other programs
-/// instead, so the node then starts anyway.
+/// Longest wait for engines to release the previous run's arena. The shared memory may belong to other processes instead, so
+/// the node then starts anyway.
 const ARENA_RELEASE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which the node reads the free memory while it waits, and thus the longest needless delay of its start.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ impl MemoryPlan {
         )
     }
 
-    /// The arena and everything else.
+    /// Total planned memory, including the arena.
     pub fn total_bytes(&self) -> u64 {
         self.arena_bytes.saturating_add(self.other_bytes)
     }
@@ -140,17 +140,17 @@ impl MemoryPlan {
             + cpu_count * CPU_BYTES
     }
 
-    /// Returns the memory that the tables of `nic_count` RDMA devices take if the arena has pages of `page_bytes`. The kernel
-    /// takes it from the host, and not from the node's control group.
+    /// Returns the memory that the tables for `nic_count` RDMA devices need if the arena's page size is `page_bytes`. The
+    /// kernel charges it to the host, not to the node's control group.
     pub fn nic_table_bytes(&self, nic_count: usize, page_bytes: u64) -> u64 {
         self.arena_bytes / page_bytes * NIC_ENTRY_BYTES * nic_count as u64
     }
 
-    /// Returns how much of the planned memory counts against the limit of `system`: all of it, or only the part besides
-    /// the arena if the arena fits into reserved huge pages.
+    /// Returns how much of the planned memory counts against the limit in `system`: all of it, or only the part besides the
+    /// arena if the arena fits into reserved huge pages.
     ///
     /// # Errors
-    /// [`MemoryShortage`] if they exceed it.
+    /// [`MemoryShortage`] if that amount exceeds the limit.
     pub fn needed_bytes(&self, system: &SystemMemory) -> Result<u64, MemoryShortage> {
         // The arena uses reserved huge pages if there are enough. Limits do not apply to them.
         let uses_huge_pages = system.reserved_bytes >= self.arena_bytes;
@@ -164,8 +164,8 @@ impl MemoryPlan {
     /// Checks that the machine or container has the planned memory. Only logs a warning if the memory exists but is not
     /// free.
     ///
-    /// After a restart, the former arena exists until all engines have unpinned it. The node waits for that, because the
-    /// host or the control group may lack the memory for both.
+    /// After a restart, the previous arena exists until all engines have unpinned it. The node waits for that, because the
+    /// host or the control group may not have enough memory for both.
     pub(crate) async fn check(&self) -> Result<(), MemoryShortage> {
         warn_of_gpu_memory();
         let mut system = SystemMemory::read(std::process::id());
@@ -200,8 +200,8 @@ impl MemoryPlan {
 }
 
 impl MemoryShortage {
-    /// Returns advice for the operator: the largest `--host-capacity` that fits into the memory limit, or, if not even
-    /// the smallest arena fits, the memory that the node needs at least.
+    /// Returns advice for the operator: the largest `--host-capacity` that fits into the memory limit, or, if not even the
+    /// smallest arena fits, the minimum memory that the node needs.
     pub fn fix(&self) -> String {
         let fitting_arena_mib = self.limit_bytes.saturating_sub(self.plan.other_bytes) >> 20;
         if fitting_arena_mib << 20 >= ARENA_BYTES_MIN {
@@ -218,9 +218,9 @@ impl MemoryShortage {
 /// The memory that a process can use.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SystemMemory {
-    /// Memory of the machine, or the limit of a control group if that is lower.
+    /// The machine's memory, or the control group limit if that is lower.
     pub limit_bytes: u64,
-    /// Memory that is available now: that of the machine, or what shared memory leaves of a control group's limit.
+    /// Currently available memory: the machine's, or a control group's limit minus its shared memory.
     pub free_bytes: u64,
     /// Memory in reserved huge pages of 2 MiB.
     pub reserved_bytes: u64,
@@ -229,7 +229,7 @@ pub struct SystemMemory {
 }
 
 impl SystemMemory {
-    /// Reads the figures for the process with this id. Without `/proc`, there is no limit.
+    /// Reads the memory statistics for process `pid`. Without `/proc`, no limit applies.
     pub fn read(pid: u32) -> Self {
         let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
         let limits: Vec<GroupLimit> =
@@ -239,7 +239,7 @@ impl SystemMemory {
         Self::parse(&meminfo, &limits, huge_pages)
     }
 
-    /// Combines the figures of the kernel with the limits of the control groups. An unknown figure imposes no limit.
+    /// Combines the kernel's statistics with the control group limits. An unknown value imposes no limit.
     fn parse(meminfo: &str, limits: &[GroupLimit], huge_pages: u64) -> Self {
         let machine_bytes = meminfo_bytes(meminfo, "MemTotal").unwrap_or(u64::MAX);
         let available_bytes = meminfo_bytes(meminfo, "MemAvailable").unwrap_or(u64::MAX);
@@ -255,7 +255,7 @@ impl SystemMemory {
 /// A control group with a memory limit.
 struct GroupLimit {
     limit_bytes: u64,
-    /// A former arena stays here as long as any process maps it, also after its node has ended.
+    /// A previous arena is counted here while any process maps it, even after its node has exited.
     shared_bytes: u64,
 }
 
@@ -286,8 +286,8 @@ fn read_number(file: impl AsRef<Path>) -> Option<u64> {
     read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Returns the files with the memory limits of the groups in `/proc/PID/cgroup` and of their parents, for both versions of
-/// control groups. A container sees its limit at the root; systemd and Slurm set limits further down.
+/// Returns the memory limit files for the groups in `/proc/PID/cgroup` and their parents, for cgroup v1 and v2. A container
+/// sees its limit at the root; systemd and Slurm set limits further down.
 fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {

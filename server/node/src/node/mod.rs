@@ -1,8 +1,6 @@
-//! Life cycle of a node: open its parts in order, serve until a stop is requested, close the parts
-//! in reverse order.
+//! Node lifecycle: open the components in order, serve until shutdown is requested, then close them in reverse order.
 //!
-//! This module decides the order and owns every task. The parts themselves are in the other
-//! crates and modules.
+//! This module defines the order and owns every task. The components live in other crates and modules.
 
 mod block_service;
 mod data_plane;
@@ -60,14 +58,14 @@ const _: () = assert!(
 /// `--shutdown-timeout-s`.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Reason why a node did not start, or stopped without a request.
+/// Why a node failed to start or stopped unexpectedly.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum NodeError {
-    /// The data folder cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// This build does not read the format of the data folder.
+    /// This build cannot read the data directory's format.
     #[error(transparent)]
     Format(#[from] FormatError),
     /// The address is in use, or does not belong to this machine.
@@ -93,7 +91,7 @@ pub enum NodeError {
     /// The TLS certificates cannot be used.
     #[error("--tls-dir: {0}")]
     Tls(#[from] TlsError),
-    /// The certificate has a client's role instead of the role of a node.
+    /// The certificate has a client role instead of the node role.
     #[error("--tls-dir: the certificate has the role {role}; a node needs one with the URI hearth://node")]
     Role {
         /// The role in the certificate.
@@ -115,7 +113,7 @@ pub enum NodeError {
     /// The blocks of another cluster's tenants cannot be removed.
     #[error("cannot remove the blocks of the previous cluster: {0}")]
     Erase(#[from] hearth_store::EraseError),
-    /// The cluster refused this node, or no member answered.
+    /// The cluster refused this node, or no member responded.
     #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
     /// The metadata plane cannot be opened.
@@ -127,7 +125,7 @@ pub enum NodeError {
     /// The first node could not bootstrap its cluster.
     #[error("cannot found a cluster: {0}")]
     BootstrapCluster(#[from] BootstrapError),
-    /// The metadata of this node is lost, damaged, old or no longer valid. The next start joins the cluster again as a new node.
+    /// This node's metadata is lost, damaged, stale or no longer valid. The next start joins the cluster again as a new node.
     #[error("{cause}")]
     LeftCluster {
         /// What happened to the metadata.
@@ -175,7 +173,7 @@ pub struct Node {
     observer: Arc<NodeObserver>,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
-    /// Folder of the socket for clients on this host. The socket is named after the data address.
+    /// Directory that holds the socket for clients on this host. The socket is named after the data address.
     socket_dir: Option<PathBuf>,
     addresses: NodeAddresses,
     stop: CancellationToken,
@@ -184,15 +182,14 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens every part and starts to serve. Returns once the node answers requests, although it may
-    /// not be ready yet.
+    /// Opens every component and starts serving. Returns once the node responds to requests, although it may not be ready
+    /// yet.
     ///
     /// # Errors
-    /// [`NodeError`], which names the part and the fix. Parts that were already open are closed.
+    /// [`NodeError`], which names the component and the fix. Components that were already open are closed.
     ///
     /// # Cancel safety
-    /// Dropping the future closes the parts that are open. If the node has already joined the cluster, it
-    /// remains a member.
+    /// Dropping the future closes the open components. If the node has already joined the cluster, it remains a member.
     pub async fn start(config: Config) -> Result<Self, NodeError> {
         let stop = CancellationToken::new();
         let stop_on_failure = stop.clone().drop_guard();
@@ -269,12 +266,12 @@ impl Node {
         Ok(node)
     }
 
-    /// Serves until `stop_request` is cancelled or a part fails, then drains and closes everything. After a request, the
-    /// node first passes its votes to other nodes. If its metadata has turned out to be old or damaged, or the cluster has
-    /// given it up, the node also leaves its cluster, so that its next start joins as a new node.
+    /// Serves until `stop_request` is cancelled or a component fails, then drains and closes everything. On a requested
+    /// shutdown, other nodes first replace this node as a voter. If its metadata has proved stale or damaged, or the cluster
+    /// has given up on it, the node also leaves the cluster, so that it joins as a new node at its next start.
     ///
     /// # Errors
-    /// [`NodeError`] of the part that failed first.
+    /// [`NodeError`] from the component that failed first.
     pub async fn run_until_stopped(mut self, stop_request: &CancellationToken) -> Result<(), NodeError> {
         let data_dir = &mut self.data_dir;
         let result = tokio::select! {
@@ -313,8 +310,8 @@ impl Node {
     /// Stops the node within the shutdown timeout: waits for the requests in flight, aborts those that take too long,
     /// stops the threads, and closes the store.
     ///
-    /// The databases close only when their last handle is dropped, and aborted tasks keep such handles until their
-    /// runtime ends.
+    /// The databases close only when their last handle is dropped, and aborted tasks keep such handles until their runtime
+    /// shuts down.
     async fn close(&mut self, stop_began: Instant) {
         let deadline = stop_began + self.shutdown_timeout;
         self.frontend.health.set_stopping();
@@ -322,8 +319,7 @@ impl Node {
 
         let tasks = &mut self.tasks;
         let requests = async { while tasks.join_next().await.is_some() {} };
-        // These run concurrently: the gRPC listener waits for the streams of peers, which end only when the
-        // Raft groups shut down.
+        // These run concurrently: the gRPC listener waits for peer streams, which end only when the Raft groups shut down.
         let drain = async { tokio::join!(requests, self.cluster.shutdown(), self.frontend.routing.close()) };
         let drain_timeout = DRAIN_TIMEOUT.min(self.shutdown_timeout / 2);
         if tokio::time::timeout(drain_timeout, drain).await.is_err() {
@@ -397,7 +393,7 @@ async fn run_member(
                 detail,
                 "the metadata plane has stopped; this node is not ready, but still serves the blocks that it has"
             );
-            // The blocks remain valid and useful without the metadata plane (INV-HARMLESS), and the end of this task
+            // The blocks remain valid and useful without the metadata plane (INV-HARMLESS), and returning from this task
             // would stop the node.
             stop.cancelled().await;
             Ok(())
@@ -413,7 +409,7 @@ async fn run_member(
     }
 }
 
-/// Writes the start counter to the data folder, and returns whether that has succeeded.
+/// Writes the start counter to the data directory, and returns whether the write succeeded.
 fn save_start_count(data_dir: &mut DataDir, count: u64) -> bool {
     match data_dir.set_start_count(count) {
         Ok(()) => true,

@@ -1,4 +1,4 @@
-//! The process around a node: its command line, resource limits, the async runtime and signals.
+//! Process setup for a node: command line, resource limits, async runtime and signals.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
@@ -24,7 +24,7 @@ const REMOVED_EXIT_STATUS: u8 = 3;
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs `hearthd` with the arguments of this process.
+/// Runs `hearthd` with the process arguments.
 pub fn main() -> ExitCode {
     hearth_daemon::variables::trim_variables();
     let sources =
@@ -107,7 +107,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let mut sigterm = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut sigint = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    // Without a handler, a write beyond the limit of the file size (ulimit -f) would end the process.
+    // Without a handler, a write beyond the file size limit (ulimit -f) would terminate the process.
     let _file_limit = signal(SignalKind::from_raw(SIGXFSZ)).context("cannot listen for SIGXFSZ")?;
     let signal_stop = stop.clone();
     tokio::spawn(async move {

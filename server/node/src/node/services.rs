@@ -1,4 +1,4 @@
-//! Startup of the services of a node (gRPC, blocks and HTTP) and of its background tasks.
+//! Starts a node's services (gRPC, blocks and HTTP) and background tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,16 +33,16 @@ use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::telemetry::metrics::transfers::TransferMetrics;
 use crate::telemetry::trace_calls;
 
-/// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.
+/// Memory budget for in-flight gRPC requests and responses, except those from nodes with a certificate.
 const GRPC_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// Connections of the HTTP service. Each request router needs a few.
 const HTTP_CONNECTIONS_MAX: usize = 1_024;
-/// Memory for HTTP requests and answers in progress.
+/// Memory budget for in-flight HTTP requests and responses.
 const HTTP_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// Connections of the listener for health probes, and the memory for their requests.
 const PROBE_CONNECTIONS_MAX: usize = 256;
 const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
-/// Interval at which the node checks that it has file descriptors. Each check repeats the report of their lack.
+/// Interval between checks for free file descriptors. Each check reports a shortage again.
 const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 const _: () = assert!(
@@ -66,7 +66,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts to serve all gRPC services, and the console's view of the cluster, which uses some of them.
+    /// Starts all gRPC services, and the console's cluster view, which depends on some of them.
     fn spawn_grpc(&mut self, control: TcpListener, member: Member) {
         let directory = DirectoryService {
             cluster: self.cluster.clone(),
@@ -116,8 +116,8 @@ impl Node {
         });
     }
 
-    /// Starts the task that does the router's work in the cluster. It receives the store's eviction records, with which
-    /// the router explains misses, and the pool, which carries out hints.
+    /// Starts the task that does the router's work in the cluster. It receives the store's eviction records, with which the
+    /// router explains misses, and the pool, which applies hints.
     fn spawn_router(&mut self) {
         let evictions = Box::new(StoreEvictions { store: self.store.clone() });
         let routing = self.frontend.routing.clone();
@@ -132,8 +132,7 @@ impl Node {
         });
     }
 
-    /// Starts the periodic work: the samples for metrics and findings, purges, the check of file descriptors, and the probes
-    /// of other nodes.
+    /// Starts the periodic tasks: sampling for metrics and findings, purges, the file descriptor check, and peer probes.
     fn spawn_background_tasks(&mut self) {
         let health = Arc::clone(&self.frontend.health);
         let observer = Arc::clone(&self.observer);
@@ -222,8 +221,8 @@ impl Node {
         })
     }
 
-    /// Starts two tasks on the threads of the data plane: the pool, which copies and moves blocks to other nodes, and a
-    /// loop that follows the RDMA devices of the host.
+    /// Starts two tasks on the data plane threads: the pool, which copies and moves blocks to other nodes, and a loop that
+    /// monitors the host's RDMA devices.
     fn spawn_replication(&mut self) {
         if let Some(nics) = self.nics.clone() {
             self.spawn_optional(
@@ -249,7 +248,7 @@ impl Node {
         self.tasks.spawn(async move {
             if let Err(error) = worker.await {
                 tracing::error!(%error, "{failure}, but still serves its blocks");
-                // Engines do not depend on this work (INV-HARMLESS), and the end of this task would stop the node.
+                // Engines do not depend on this work (INV-HARMLESS), and returning from this task would stop the node.
                 stop.cancelled().await;
             }
             Ok(())
@@ -257,12 +256,12 @@ impl Node {
     }
 }
 
-/// Waits until the block service of a transport has ended. Fails if its task has panicked or was aborted.
+/// Waits for a transport's block service to stop. Fails if its task panicked or was aborted.
 async fn join_block_service(served: impl Future<Output = Result<(), JoinError>>) -> Result<(), NodeError> {
     served.await.map_err(|error| listener_failed("block", &error))
 }
 
-/// Serves gRPC calls until `stop` is cancelled and all are answered.
+/// Serves gRPC calls until `stop` is cancelled and all have completed.
 pub(super) fn serve_grpc(
     listener: TcpListener,
     routes: Routes,
@@ -288,7 +287,7 @@ pub(super) fn serve_grpc(
     server.serve(listener, routes.into_axum_router().layer((trace, admit, log, authorize, explain)), stop)
 }
 
-/// Returns the future that serves the HTTP routes until `stop` is cancelled and all requests are answered.
+/// Returns the future that serves the HTTP routes until `stop` is cancelled and all requests have completed.
 pub(super) fn serve_http(
     listener: TcpListener,
     state: HttpState,

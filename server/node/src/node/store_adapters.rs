@@ -1,6 +1,5 @@
-//! Adapters between the block store and the metadata plane. They report the blocks of the store to the
-//! cluster, apply pins to the store, and answer where else a block is durable.
-//! One more adapter gives the router the eviction records of the store.
+//! Adapters between the block store and the metadata plane. They report the store's blocks to the cluster, apply pins to the
+//! store, and look up where else a block is durable. Another adapter passes the store's eviction records to the router.
 
 use std::future::Future;
 use std::ops::ControlFlow;
@@ -19,14 +18,13 @@ use parking_lot::Mutex;
 
 use crate::telemetry::metrics::lookups::miss_reason;
 
-/// Interval at which an idle node checks whether its disks have begun or ceased to hang.
+/// Interval at which an idle node checks whether its disks have stalled or recovered.
 const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long changes accumulate after a batch that has emptied the store's queue. Each batch wakes several threads, which takes
 /// more CPU time than storing a small block. Reports, pins and the pool see a change this much later.
 const CHANGES_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The block store as the source of this node's block reports. Other consumers of the store's changes
-/// receive them here too.
+/// The block store as the source for this node's block reports. Other consumers of the store's changes receive them here too.
 pub(crate) struct StoreSource {
     pub(crate) store: Store,
     /// Applies pins to blocks that were added.
@@ -35,7 +33,7 @@ pub(crate) struct StoreSource {
     pub(crate) pool: Arc<Pool>,
     /// Whether the reports leave out the blocks on disk. Engines then store them elsewhere, instead of waiting for them.
     pub(crate) is_disk_unlisted: AtomicBool,
-    /// The earliest time of the next batch of changes.
+    /// The earliest time for the next change batch.
     pub(crate) next_batch_at: Mutex<Instant>,
 }
 
@@ -44,7 +42,7 @@ impl StoreSource {
         replica.tier != Tier::Nvme || !self.is_disk_unlisted.load(Ordering::Relaxed)
     }
 
-    /// Waits until the store has changes, or its disks have begun or ceased to hang.
+    /// Waits until the store has changes, or its disks have stalled or recovered.
     async fn wait_for_change(&self) {
         let next_batch_at = *self.next_batch_at.lock();
         if next_batch_at > Instant::now() {
@@ -162,8 +160,7 @@ pub(crate) struct DirectoryCopies {
 
 impl RemoteReplicas for DirectoryCopies {
     /// Returns whether the directory lists a durable replica of the block on another node. A block that was moved to this
-    /// node counts as not durable elsewhere, because the listed replica may be the one that the source of the move
-    /// removes.
+    /// node counts as not durable elsewhere, because the listed replica may be the one that the move's source removes.
     fn remote_durability(&self, id: &BlockId) -> RemoteDurability {
         let listed = self.cluster.remote_durability(id);
         if listed != RemoteDurability::Durable {

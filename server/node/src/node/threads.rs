@@ -6,8 +6,8 @@ use std::time::Duration;
 use hearth_store::NumaNode;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Longest time that the threads have to end after their work has drained. It keeps a blocked thread from delaying the
-/// rest of the shutdown.
+/// Maximum time for the threads to exit after their work has drained. It keeps a blocked thread from delaying the rest of the
+/// shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A separate tokio runtime.
@@ -27,8 +27,8 @@ impl ThreadPool {
         Ok(Self { runtime: Some(runtime) })
     }
 
-    /// Starts one thread for each processor of a NUMA node, but no more than the CPU quota of the process allows. The
-    /// threads are pinned to the processors of that NUMA node.
+    /// Starts one thread per processor in a NUMA node, up to the process CPU quota. The threads are pinned to that NUMA
+    /// node's processors.
     pub(crate) fn start_on(name: &str, node: NumaNode) -> io::Result<Self> {
         let allowed_cores = std::thread::available_parallelism()?.get();
         let runtime = Builder::new_multi_thread()
@@ -45,7 +45,7 @@ impl ThreadPool {
         self.runtime.as_ref().expect("the runtime exists until `stop`").handle()
     }
 
-    /// Waits until the threads have ended and everything that they own is dropped.
+    /// Waits until the threads have exited and everything that they own is dropped.
     pub(crate) async fn stop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT)).await;

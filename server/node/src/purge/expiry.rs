@@ -1,7 +1,7 @@
-//! The maximum ages of namespaces on this node. The purger erases the bytes of the blocks that are removed here.
+//! Enforces each namespace's maximum block age on this node. The purger erases the removed blocks' bytes.
 //!
 //! A periodic sweep removes each block shortly before it reaches the maximum age. At that age the removal is therefore
-//! durable and known to the directory, and no change of a clock can bring the block back.
+//! durable and known to the directory, and no clock change can bring the block back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,8 +36,8 @@ impl Expiry {
         Self { cluster, store, sweep_count: AtomicU64::new(0) }
     }
 
-    /// Whether a stored block has reached the maximum age. That happens only if the sweep is late: after a start, a
-    /// pause of the process, a change of the setting, or a rest that is longer than the interval.
+    /// Whether a stored block has reached the maximum age. That happens only if the sweep is late: after a restart, a process
+    /// pause, a settings change, or a pause between sweeps that is longer than the interval.
     pub(crate) fn has_expired(&self, id: &BlockId) -> bool {
         let Some(max_age_ms) = self.cluster.max_age_ms(id.namespace) else { return false };
         self.store.ranked(id).is_some_and(|block| block.rank.age_ms >= max_age_ms)
@@ -54,8 +54,8 @@ impl Expiry {
         self.sweep_count.load(Ordering::Acquire)
     }
 
-    /// Sweeps while any namespace has a maximum age, and after a change of these settings. Also drops the counters of
-    /// deleted namespaces. Never returns.
+    /// Sweeps while any namespace has a maximum age, and after these settings change. Also drops the counters of deleted
+    /// namespaces. Never returns.
     pub(super) async fn run(&self) {
         let mut swept_ages = BTreeMap::new();
         let mut swept_at = Instant::now();

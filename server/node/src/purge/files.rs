@@ -1,5 +1,5 @@
-//! The files in which a node records its purges: `purged.json`, `erased.json`, `nodes.json` in the directory of the disk
-//! tier, and `epochless.json` in a cluster from before 0.1.0.
+//! The files in which a node records its purges: `purged.json`, `erased.json`, `nodes.json` in the disk tier's directory, and
+//! `epochless.json` in a cluster from before 0.1.0.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,9 +61,9 @@ impl EpochlessFile {
     }
 }
 
-/// Adds this node to the list of nodes that have used the disk tier in `tier_dir`, and returns the uuids of the earlier
-/// ones. The list is stored with the blocks, so that a backup of the metadata does not bring it to other drives. Without
-/// the list, the cluster only keeps reporting the earlier nodes as unerased. Blocks the thread.
+/// Adds this node to the list of nodes that have used the disk tier in `tier_dir`, and returns the earlier nodes' uuids. The
+/// list is stored with the blocks, so that a metadata backup does not bring it to other drives. Without the list, the cluster
+/// only keeps reporting the earlier nodes as unerased. Blocks the thread.
 pub(super) fn record_node(tier_dir: &Path, own_uuid: [u8; 16]) -> Vec<[u8; 16]> {
     if !tier_dir.exists() {
         return Vec::new();
@@ -85,8 +85,8 @@ pub(super) fn record_node(tier_dir: &Path, own_uuid: [u8; 16]) -> Vec<[u8; 16]> 
     uuids.iter().filter_map(|text| hex::decode_array::<16>(text)).filter(|uuid| *uuid != own_uuid).collect()
 }
 
-/// The file `erased.json`, which has the uuid of a removed node once that node has erased all blocks. The start script of
-/// the Helm chart checks whether it exists.
+/// The file `erased.json`, which holds a removed node's uuid once that node has erased all blocks. The Helm chart's start
+/// script checks whether it exists.
 pub(super) struct ErasedFile {
     path: PathBuf,
     node_uuid: String,
@@ -97,7 +97,7 @@ impl ErasedFile {
         Self { path, node_uuid: hex::encode(&node_uuid) }
     }
 
-    /// Whether the file records the erasure of this node. Deletes the file of an earlier identity.
+    /// Whether the file records this node's erasure. Deletes a file left by an earlier identity.
     pub(super) fn check(&self) -> bool {
         let is_own = read_json::<String>(&self.path).is_ok_and(|uuid| uuid == self.node_uuid);
         if !is_own

@@ -1,8 +1,8 @@
-//! Carries out the cluster's purges on this node: removes their blocks, erases the free space, and reports that.
-//! The erasure also follows each sweep for the maximum age, and the removal of the node.
+//! Applies the cluster's purges on this node: removes their blocks, erases the free space, and reports completion. Erasure
+//! also runs after each maximum-age sweep and after the node is removed.
 //!
-//! A file in the data folder records how far the blocks of that folder are purged. The cluster's record of the node
-//! cannot replace it, because blocks outlive a node's identity and can return from a backup.
+//! A file in the data directory records the purge progress for the blocks stored there. The cluster's node record cannot
+//! replace that file, because blocks outlive a node's identity and can be restored from a backup.
 
 mod expiry;
 mod files;
@@ -28,11 +28,11 @@ pub(crate) use self::files::read_mark;
 use self::files::{EpochlessFile, ErasedFile, PurgeMark, StoredMark, record_node, write_json};
 use self::removal::NodeRemoval;
 
-/// The folder of the disk tier within the data folder.
+/// The disk tier's subdirectory in the data directory.
 pub(crate) const DISK_TIER_FOLDER: &str = "blocks";
-/// Interval at which the node looks for new purges, and repeats a step that waits for transfers, which end soon.
+/// Interval at which the node polls for new purges, and retries a step that is waiting for short-lived transfers.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time in which all running nodes learn of a purge, and puts from before it end. The node then removes the blocks again.
+/// Time in which all running nodes learn of a purge, and earlier puts complete. The node then removes the blocks again.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time after a purge in which the node refuses copies of its blocks. A repair, drain or move would otherwise bring them
 /// back from a node that is slower.
@@ -51,8 +51,8 @@ const _: () = assert!(
     "copies have to be refused until the other nodes have removed the blocks for the second time"
 );
 
-/// An id that no purge has, because the id of a purge is its time. Recording it as removed makes the node erase the space
-/// of another cluster's blocks.
+/// An id that no purge has, because a purge id is a timestamp. Recording it as removed makes the node erase the space of
+/// another cluster's blocks.
 const FOREIGN_BLOCKS_PURGE_ID: u64 = 1;
 
 /// The sender of a put.
@@ -85,7 +85,7 @@ pub(crate) struct Purger {
     /// The last purge that the running erasure of the drives covers, and the most zeros that it still writes.
     erasing_id: AtomicU64,
     left_bytes: AtomicU64,
-    /// The number of the store's shards in which all records of a previous run are verified.
+    /// Number of store shards in which all records from a previous run are verified.
     verified_shards: AtomicUsize,
     /// The nodes that have used the same drives before.
     former_uuids: Vec<[u8; 16]>,
@@ -113,7 +113,7 @@ struct Removals {
     is_verified: bool,
 }
 
-/// The erasure of the free space of one tier.
+/// Free-space erasure for one tier.
 struct Erasure {
     task: PurgeTask,
     scrub: Scrub,
@@ -192,9 +192,8 @@ impl Purger {
         is_in_doubt || self.cluster.is_revoked(id) || self.expiry.has_expired(id)
     }
 
-    /// Refuses a put that conflicts with a purge: the block is revoked, its namespace was deleted, another node sends a
-    /// copy of a recently purged block, or this node has not carried out a purge of the block yet. A removed node refuses
-    /// all puts.
+    /// Refuses a put that conflicts with a purge: the block is revoked, its namespace was deleted, another node sends a copy
+    /// of a recently purged block, or this node has not applied a purge of the block yet. A removed node refuses all puts.
     pub(crate) fn check_put(&self, id: &BlockId, sender: PutSender) -> Result<(), BlockStatus> {
         if self.removal.has_started() {
             return Err(BlockStatus::Full);
@@ -256,8 +255,8 @@ impl Purger {
         }
     }
 
-    /// Carries out all purges, and never returns. Removing and erasing run concurrently, so that new purges free their
-    /// space at once, even while an earlier one waits for a drive.
+    /// Applies all purges, and never returns. Removing and erasing run concurrently, so that new purges free their space
+    /// immediately, even while an earlier one waits for a drive.
     pub(crate) async fn run(self: Arc<Self>) {
         tokio::join!(
             self.remove_blocks(),
@@ -276,7 +275,7 @@ impl Purger {
         let mut latest_id = 0;
         let mut has_caught_up = false;
         loop {
-            // No engine of this build registers a layout without an epoch, so the node then knows all of them.
+            // No engine running this build registers a layout without an epoch, so the node then knows all of them.
             if !has_caught_up && self.cluster.knows_earlier_purges() {
                 has_caught_up = true;
                 self.update_epochless().await;
@@ -297,8 +296,8 @@ impl Purger {
         self.blocking(|this| this.epochless.lock().update(&this.cluster)).await
     }
 
-    /// Removes the blocks of the purges in `plan` that this node has not carried out yet, and records them as removed in
-    /// the mark. [`Self::erase_memory`] and [`Self::erase_drives`] then erase their bytes.
+    /// Removes the blocks of the purges in `plan` that this node has not applied yet, and records them as removed in the
+    /// mark. [`Self::erase_memory`] and [`Self::erase_drives`] then erase their bytes.
     async fn remove_unfinished(self: &Arc<Self>, mut plan: PurgePlan) {
         let removed_id = self.mark.borrow().removed_id;
         plan.purges.retain(|purge| purge.id > removed_id);
@@ -323,8 +322,8 @@ impl Purger {
         self.save(move |mark| mark.removed_id = latest_id).await;
     }
 
-    /// Removes the blocks of a plan from the store durably, and retries until that succeeds. Returns the plan with the
-    /// number of removed blocks added to each purge.
+    /// Removes a plan's blocks from the store durably, and retries until that succeeds. Returns the plan with the number of
+    /// removed blocks added to each purge.
     async fn remove(self: &Arc<Self>, plan: PurgePlan) -> PurgePlan {
         self.repeat(PurgeTask::Remove, plan, Self::try_remove).await
     }
@@ -339,8 +338,8 @@ impl Purger {
         })
     }
 
-    /// Waits until an erasure is needed, and then verifies all records of the previous run. After a crash, they may
-    /// contain parts of other blocks.
+    /// Waits until an erasure is needed, and then verifies all records from the previous run. After a crash, they may contain
+    /// parts of other blocks.
     async fn verify_records(&self) {
         while !self.has_unerased_purge() && self.expiry.sweep_count() == 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -550,8 +549,8 @@ impl Purger {
         tokio::task::spawn_blocking(move || work(&this)).await.expect("the steps of a purge do not panic")
     }
 
-    /// Returns the folder of the disk tier if it exists although the node now runs without a disk tier. Purges cannot
-    /// reach the blocks in that folder.
+    /// Returns the disk tier's directory if it exists although the node now runs without a disk tier. Purges cannot reach the
+    /// blocks in that directory.
     fn unopened_tier(&self) -> Option<PathBuf> {
         if self.store.has_nvme() {
             return None;
@@ -560,8 +559,8 @@ impl Purger {
         if folder.exists() { Some(folder) } else { None }
     }
 
-    /// Whether a purge began less than [`COPIES_REFUSED_MS`] ago, so that slower nodes may still have its blocks. The id
-    /// of a purge is the replicated time of its start.
+    /// Whether a purge started less than [`COPIES_REFUSED_MS`] ago, so that slower nodes may still have its blocks. A purge
+    /// id is the purge's start time on the replicated clock.
     fn is_recent(&self, purge: &v1::Purge) -> bool {
         self.cluster.time_ms() < purge.id + COPIES_REFUSED_MS
     }
@@ -584,7 +583,7 @@ impl Purger {
         }
     }
 
-    /// The capacity of the drives, which limits the zeros of an erasure that has not measured its space yet.
+    /// Total drive capacity: an upper bound on the bytes that an erasure must zero, until it has measured its space.
     fn drive_bytes(&self) -> u64 {
         if self.store.has_nvme() { self.store.last_tier().capacity_bytes } else { 0 }
     }

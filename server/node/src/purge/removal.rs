@@ -1,6 +1,6 @@
-//! The erasure of all blocks after an operator has removed this node, and the reports about its drives to the cluster.
+//! Erases all blocks after an operator removes this node, and reports the state of its drives to the cluster.
 //!
-//! This module only removes the blocks. The tasks that erase the free space after a purge then overwrite them.
+//! This module only removes the blocks. The tasks that erase free space after a purge then overwrite them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use super::files::ErasedFile;
 use super::{POLL_INTERVAL, PurgeTask, Purger, REPORT_TIMEOUT, RETRY_DELAY};
 
-/// The progress of the erasure that follows the removal of this node.
+/// Erasure progress after this node's removal.
 pub(super) struct NodeRemoval {
     file: ErasedFile,
     /// Whether an earlier process has finished the erasure.
@@ -23,7 +23,7 @@ pub(super) struct NodeRemoval {
     has_started: AtomicBool,
     /// How often all blocks were removed from the store.
     clear_count: AtomicU64,
-    /// The `clear_count` that the last finished erasure of the memory and of the drives has covered.
+    /// The `clear_count` covered by the last completed memory erasure and drive erasure.
     memory_clear_count: AtomicU64,
     drives_clear_count: AtomicU64,
     rate: Mutex<ProgressRate>,

@@ -1,7 +1,7 @@
-//! The status of a cluster, which `hearth status` and the console both display.
+//! Cluster status, as displayed by both `hearth status` and the console.
 //!
-//! The callers collect the responses of the nodes and of the router. This module computes every number from them, and decides
-//! which numbers are unknown or stale. It is pure.
+//! Callers collect the node and router responses. This module computes every number from them, and decides which numbers are
+//! unknown or stale. It does no I/O.
 
 mod models;
 mod nodes;
@@ -20,10 +20,10 @@ pub use self::reading::Reading;
 use crate::NamespaceTotals;
 use crate::findings::{self, ROUTER_SILENT, StatusResponse};
 
-/// Why a tenant has no numbers of the nodes, which include those of other tenants.
+/// Why a tenant receives no node statistics: they include other tenants' usage.
 const NEEDS_ROLE: &str = "the numbers of the whole cache need a certificate with the role reader or operator";
 
-/// The status of a cluster, as one caller sees it.
+/// Cluster status, as one caller sees it.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
     /// All nodes, ordered by id.
@@ -32,7 +32,7 @@ pub struct ClusterStatus {
     pub models: Reading<Vec<ModelStatus>>,
     /// The prompt tokens of all models.
     pub tokens: TokenCounts,
-    /// Time since the router began to count tokens. Engines that were running then have added their earlier tokens.
+    /// Time since the router started counting tokens. Engines that were already running have added their earlier tokens.
     pub counted_for_ms: Option<u64>,
     /// The capacity and the use of the whole cache.
     pub cache: Reading<PoolSummary>,
@@ -47,8 +47,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// Combines the responses of the nodes with the router's `models` and the cluster's `namespaces`. An error is the reason
-    /// why a call has failed.
+    /// Combines the node responses with the router's `models` and the cluster's `namespaces`. An error argument explains why
+    /// that call failed.
     pub fn new(
         nodes: Vec<NodeStatus>,
         models: Result<Vec<ServedModel>, String>,
@@ -142,7 +142,7 @@ fn sum_of<T>(nodes: &[NodeStatus], sum: T) -> Reading<T> {
     }
 }
 
-/// Returns the number of blocks in the directory. Only a copy of the directory that has leaders follows the nodes.
+/// Returns the number of blocks in the directory. A directory copy is up to date only while its groups have leaders.
 fn count_blocks(nodes: &[NodeStatus]) -> Reading<u64> {
     let copies = nodes.iter().filter(|each| each.node.directory).filter_map(NodeStatus::status);
     let current_copies = copies.filter(|status| findings::has_current_metadata(status));

@@ -1,4 +1,4 @@
-//! The engines and the prompt tokens of each served model.
+//! Engines and prompt token counts for each served model.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ pub struct ModelStatus {
     pub tokens: TokenCounts,
 }
 
-/// Prompt tokens by their source. They are unknown until an engine has reported to the current router.
+/// Prompt token counts by source. They are unknown until an engine has reported to the current router.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokenCounts(pub Option<PromptTokens>);
 
@@ -49,7 +49,7 @@ impl ModelStatus {
 }
 
 impl TokenCounts {
-    /// Adds up the known tokens of models. The sum is unknown if all of them are.
+    /// Sums the models' known token counts. The sum is unknown if every count is unknown.
     pub(super) fn sum(models: &[ModelStatus]) -> Self {
         let mut sum: Option<PromptTokens> = None;
         for tokens in models.iter().filter_map(|model| model.tokens.0) {
@@ -58,7 +58,7 @@ impl TokenCounts {
         Self(sum)
     }
 
-    /// Returns the share of the tokens that were not computed; `None` without tokens.
+    /// Returns the fraction of tokens that were not computed; `None` if there are no tokens.
     pub fn hit_rate(&self) -> Option<f64> {
         self.0?.hit_rate()
     }

@@ -1,10 +1,10 @@
-//! The state of each node, and the sums over all nodes.
+//! Per-node state and cluster-wide totals.
 
 use hearth_proto::v1;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-/// A node of the cluster with its response.
+/// A cluster node and its status response.
 #[derive(Clone, Debug)]
 pub struct NodeStatus {
     /// The cluster's record of the node.
@@ -13,7 +13,7 @@ pub struct NodeStatus {
     pub response: Option<Result<v1::ReadStatusResponse, String>>,
 }
 
-/// The sums over the nodes that have responded. Each node counts blocks that were read and put since its start.
+/// Totals over the nodes that responded. Each node counts the blocks read and put since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StoreTotals {
     /// The memory tier.
@@ -28,7 +28,7 @@ pub struct StoreTotals {
     pub puts: u64,
 }
 
-/// One tier of several nodes.
+/// Totals for one tier across several nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct TierTotals {
     /// Its size.
@@ -45,7 +45,7 @@ impl NodeStatus {
         self.response.as_ref()?.as_ref().ok()
     }
 
-    /// Returns the counters of its store. A tenant does not receive them.
+    /// Returns the node's store counters. Tenants do not receive them.
     pub fn store(&self) -> Option<&v1::StoreStatus> {
         self.status()?.store.as_ref()
     }
@@ -62,7 +62,7 @@ impl NodeStatus {
         is_listed_as_serving && matches!(self.response, Some(Err(_)))
     }
 
-    /// Returns the name of the node's state.
+    /// Returns the node's state name.
     pub fn state(&self) -> &'static str {
         if self.is_unreachable() { "unreachable" } else { state_name(&self.node) }
     }
@@ -113,8 +113,8 @@ impl TierTotals {
     }
 }
 
-/// Names the tier that counts as the capacity of a cluster: the last one of each node. More of a faster tier makes hits
-/// faster, but not more frequent.
+/// Names the tier that determines the cluster's capacity: each node's last tier. Enlarging a faster tier makes hits faster,
+/// but not more frequent.
 pub fn capacity_tier<'a>(nodes: impl IntoIterator<Item = &'a v1::Node>) -> &'static str {
     let members = nodes.into_iter().filter(|node| node.is_expected());
     let (with_disk, without_disk): (Vec<_>, Vec<_>) = members.partition(|node| node.nvme_capacity_bytes > 0);
@@ -153,7 +153,7 @@ pub fn state_name(node: &v1::Node) -> &'static str {
     }
 }
 
-/// Returns the record of a node as JSON.
+/// Returns a node record as JSON.
 pub fn node_json(node: &v1::Node) -> serde_json::Value {
     json!({
         "node_id": node.node_id,

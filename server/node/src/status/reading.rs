@@ -2,12 +2,12 @@
 
 use serde::{Serialize, Serializer};
 
-/// A value of the cluster's status. In JSON it is the value itself, or `null` if it is unknown.
+/// A value in the cluster status. In JSON it is the value itself, or `null` if it is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reading<T> {
     /// All sources of the value have responded.
     Current(T),
-    /// The value is outdated, or lacks the share of some nodes. The text has the cause.
+    /// The value is outdated, or is missing some nodes' contributions. The string gives the cause.
     Stale(T, String),
     /// There is no value. The text has the cause.
     Unknown(String),

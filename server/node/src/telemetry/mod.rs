@@ -1,5 +1,5 @@
-//! The metrics of a node, the usage of its namespaces, and the log event and the span of each request.
-//! [`hearth_daemon::telemetry`] exports the metrics, events and spans.
+//! Node metrics, namespace usage, and per-request log events and spans. [`hearth_daemon::telemetry`] exports the metrics,
+//! events and spans.
 
 pub(crate) mod metrics;
 mod requests;

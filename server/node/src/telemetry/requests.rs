@@ -1,5 +1,5 @@
-//! The log event and the span of each request of a client. Both are made when the request has ended, so a request that is
-//! neither logged nor sampled costs a few comparisons.
+//! The log event and span for each client request. Both are created after the request completes, so a request that is neither
+//! logged nor sampled costs a few comparisons.
 
 use std::time::Instant;
 
@@ -33,8 +33,8 @@ macro_rules! log_request {
     };
 }
 
-/// Logs a finished request that has read or written blocks, and exports its span if the request is sampled. A request
-/// whose blocks were not all answered counts as cancelled by its client.
+/// Logs a finished request that has read or written blocks, and exports its span if the request is sampled. A request without
+/// a response for every block counts as cancelled by its client.
 pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, summary: &RequestSummary) {
     let RequestSummary { trace, started, answered_blocks, ok_blocks, nvme_blocks, bytes, failure } = *summary;
     let failure = match failure {
@@ -64,7 +64,7 @@ pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, su
     }
 }
 
-/// Middleware that records the calls of clients about blocks and placements. Calls of anonymous peers are not recorded.
+/// Middleware that records client calls about blocks and placements. Calls from anonymous peers are not recorded.
 pub(crate) async fn trace_calls(request: Request, next: Next) -> Response {
     let is_anonymous = request.extensions().get().is_none_or(HttpPeer::is_anonymous);
     let path = if is_anonymous { None } else { client_call(request.uri().path()) };

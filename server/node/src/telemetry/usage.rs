@@ -1,4 +1,4 @@
-//! The usage of the cache by each namespace: the counters of this node, and their sums over several nodes.
+//! Cache usage per namespace: the local node's counters, and their totals across nodes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,8 +11,8 @@ use hearth_store::{NamespaceStats, Store};
 use parking_lot::Mutex;
 use serde::Serialize;
 
-/// Time for which one reading of the store serves all callers. A reading locks each shard of the index, and any tenant can
-/// ask for one (INV-TENANT).
+/// How long all callers share one reading from the store. A reading locks every index shard, and any tenant can request one
+/// (INV-TENANT).
 const READING_LIFETIME: Duration = Duration::from_millis(100);
 
 /// The source of this node's usage.
@@ -27,7 +27,7 @@ struct UsageReading {
     read_at: Instant,
 }
 
-/// The usage of one namespace on several nodes. The fields are the sums of those of [`v1::NamespaceUsage`].
+/// One namespace's usage across several nodes. Each field sums the matching [`v1::NamespaceUsage`] field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[allow(missing_docs, reason = "the protobuf message documents the fields")]
 pub struct UsageTotals {
@@ -82,7 +82,7 @@ impl NodeUsage {
 }
 
 impl NamespaceTotals {
-    /// Adds up the usage in the statuses of nodes, for each of the `namespaces`. The largest namespace comes first.
+    /// Sums the usage in the node statuses for each entry in `namespaces`. The largest namespace comes first.
     pub fn of<'a>(
         namespaces: &[v1::NamespaceUse],
         statuses: impl IntoIterator<Item = &'a v1::ReadStatusResponse>,

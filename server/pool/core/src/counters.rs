@@ -1,15 +1,15 @@
-//! Counters of replication, for metrics and the progress of drains.
+//! Replication counters, for metrics and drain progress.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Totals since the start, and the current work.
+/// Totals since startup, and the current work.
 #[derive(Debug, Default)]
 pub struct ReplicationCounters {
     /// Replicas that this node has sent, also for drains.
     pub copied_blocks: SharedCount,
     /// Payload bytes of the replicas that this node has sent.
     pub copied_bytes: SharedCount,
-    /// Number of failed transfers of replicas.
+    /// Number of failed replica transfers.
     pub copy_failures: SharedCount,
     /// Blocks that wait for a missing replica from this node. A new block counts once its first copy has failed.
     pub under_replicated_blocks: SharedCount,

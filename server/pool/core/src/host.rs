@@ -16,7 +16,7 @@ pub struct OutgoingCopy {
     pub target: NodeId,
     /// Why the copy is made.
     pub purpose: CopyPurpose,
-    /// What the receiver waits for before it answers.
+    /// What the receiver waits for before it responds.
     pub ack: AckLevel,
     /// The block with its rank.
     pub block: AgedBlock,
@@ -37,7 +37,7 @@ pub struct CopyRequest {
     pub urgency: Urgency,
 }
 
-/// The answer of a node that has acknowledged a copy.
+/// The response from a node that has acknowledged a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyAck {
     /// Whether the node had the block before.
@@ -46,8 +46,8 @@ pub struct CopyAck {
 
 /// The process in which a [`PoolNode`](crate::PoolNode) runs.
 ///
-/// Synchronous methods answer from the node's copy of the control state, which may be outdated. Every asynchronous
-/// method ends within a time limit of its own, is cancel safe, and returns `None` if it has no answer by then.
+/// Synchronous methods read from the node's copy of the control state, which may be outdated. Every asynchronous method has
+/// its own timeout, is cancel safe, and returns `None` if no response arrives in time.
 pub trait Host: Send + Sync + 'static {
     /// The id of this node.
     fn node_id(&self) -> NodeId;
@@ -55,7 +55,7 @@ pub trait Host: Send + Sync + 'static {
     /// Whether this node has registered with its cluster, so that the directory can list its blocks.
     fn is_registered(&self) -> bool;
 
-    /// Returns the record of a member of the cluster; `None` if this node knows no member with that id.
+    /// Returns a cluster member's record, or `None` if this node knows no member with that id.
     fn node(&self, id: NodeId) -> Option<v1::Node>;
 
     /// All members.
@@ -64,10 +64,10 @@ pub trait Host: Send + Sync + 'static {
     /// A number that changes whenever [`Host::nodes`] does.
     fn nodes_revision(&self) -> u64;
 
-    /// Returns the node that collects the reports of free space and names the targets of moves; `None` if none is known.
+    /// Returns the node that collects free space reports and assigns move targets, or `None` if none is known.
     fn coordinator(&self) -> Option<NodeId>;
 
-    /// The number of replicas, and the rate of transfers.
+    /// The replica count and the transfer rate.
     fn policy(&self) -> ReplicationPolicy;
 
     /// Returns the assignment of replicas to the nodes that can store them now.
@@ -92,8 +92,8 @@ pub trait Host: Send + Sync + 'static {
     /// The replicas that the directory lists for each block, on nodes that are not down.
     fn find_replicas(&self, ids: &[BlockId]) -> impl Future<Output = Option<Vec<Vec<NodeReplica>>>> + Send;
 
-    /// Sends a report of this node's space to the coordinator, and returns its answer. It is called only if another node
-    /// is the coordinator.
+    /// Sends this node's space report to the coordinator and returns the response. Called only if another node is the
+    /// coordinator.
     fn report_space(
         &self,
         report: v1::ReportSpaceRequest,

@@ -1,4 +1,4 @@
-//! Everything that a node does to make one cache of its store and those of the other nodes.
+//! The node-side logic that combines all nodes' stores into one cache.
 //!
 //! ```text
 //! repair   missing replicas, drains ──┐
@@ -7,14 +7,14 @@
 //! prefetch what a client expects    ──┘   purpose and rank        └──────────┘
 //!
 //! fetch    requests the blocks for which several ranks on this host wait, once
-//! ranks    passes uses and retentions on to the other copies, in batches
-//! reports  exchanges free space, quotas and a sample of the traffic with the coordinator
+//! ranks    forwards uses and retentions to the other copies, in batches
+//! reports  exchanges free space, quotas and a traffic sample with the coordinator
 //! ```
 //!
-//! [`PoolNode`] owns these parts and their tasks, and `context` has what they share. It uses the node's
-//! [`Store`](hearth_store::Store), and reaches the cluster only through [`Host`].
-//! `hearthd` implements that interface with Raft, gRPC and the fabric, and the module `simulation` with a model
-//! of them. All times are those of tokio, which the simulation controls. The pure decisions are in [`policy`].
+//! [`PoolNode`] owns these components and their tasks, and `context` holds their shared state. The node uses its local
+//! [`Store`](hearth_store::Store), and reaches the cluster only through [`Host`]. `hearthd` implements that interface with
+//! Raft, gRPC and the fabric, and the `simulation` module implements it with a model. All times come from the tokio clock,
+//! which the simulation controls. The pure decisions are in [`policy`].
 
 mod context;
 mod copies;
@@ -39,5 +39,5 @@ pub use host::{CopyAck, CopyRequest, Host, OutgoingCopy};
 pub use node::{HitRates, PoolNode, PoolUsage, SpaceReports};
 pub use ranks::{EvictionRankExchange, RetainOutcome};
 
-/// Largest number of blocks in one call between nodes.
+/// Maximum blocks per call between nodes.
 pub const CALL_BLOCKS_MAX: usize = hearth_proto::limits::FETCH_BLOCKS_MAX;

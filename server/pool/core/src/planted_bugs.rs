@@ -1,4 +1,4 @@
-//! Planted bugs of transfers and ranks, for `chaos/tests/planted_bugs.rs`.
+//! Planted bugs in transfers and eviction ranks, for `chaos/tests/planted_bugs.rs`.
 
 use hearth_store::AgedBlock;
 
@@ -15,7 +15,7 @@ hearth_proto::planted_bugs! {
     UsesNotShared,
 }
 
-/// Resets the idle time of a block, as if it had just been used. This is the mistake of [`PlantedBug::RankNotSent`].
+/// Resets a block's idle time, as if it had just been used. This implements [`PlantedBug::RankNotSent`].
 pub(crate) fn as_just_used(mut block: AgedBlock) -> AgedBlock {
     block.rank.idle_ms = 0;
     block

@@ -1,4 +1,4 @@
-//! The cluster as the pool uses it: the control state, the directory, and the connections to other nodes.
+//! The pool's interface to the cluster: the control state, the directory, and the connections to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use tonic::{Request, Response, Status};
 
 use crate::peers::{BlockPeers, CopyDevices};
 
-/// Time limit of one request for copies of popular blocks. It is longer than [`PEER_CALL_TIMEOUT`], because the answer waits
-/// for the transfers. The next lookups request the rest.
+/// Timeout for one request to copy popular blocks. It is longer than [`PEER_CALL_TIMEOUT`], because the response waits for
+/// the transfers. The next lookups request the rest.
 const POPULAR_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(
@@ -52,10 +52,10 @@ impl ClusterHost {
         &self.cluster
     }
 
-    /// Sends a prefetch of the router to the node with the blocks. Returns the outcome for each block; `None` if the node
-    /// does not answer in time.
+    /// Sends a router prefetch to the node with the blocks. Returns the outcome for each block; `None` if the node does not
+    /// respond in time.
     pub(crate) async fn prefetch_on_source(&self, call: &PrefetchCall) -> Option<Vec<v1::PrefetchOutcome>> {
-        // A node of 0.1.0 would ignore the namespace, and move the blocks of the default one (INV-TENANT).
+        // A 0.1.0 node would ignore the namespace, and move the default namespace's blocks (INV-TENANT).
         if call.namespace != NamespaceId::DEFAULT && self.cluster.admits_first_release() {
             return None;
         }
@@ -162,9 +162,8 @@ impl Host for ClusterHost {
         await_answer(client.report_space(report), PEER_CALL_TIMEOUT).await
     }
 
-    /// Sends a copy of a block to another node, and waits for its acknowledgement. Uses RDMA if a connection is open, and
-    /// repeats the copy over TCP if that connection breaks or takes half of the time. Refuses a block that a purge may
-    /// affect.
+    /// Sends a block copy to another node, and waits for its acknowledgement. Uses RDMA if a connection is open, and retries
+    /// the copy over TCP if that connection breaks or takes half the available time. Refuses a block that a purge may affect.
     async fn send_copy(&self, copy: OutgoingCopy, deadline: Instant) -> Result<CopyAck, BlockStatus> {
         if !self.cluster.may_copy(&copy.block.id) {
             return Err(BlockStatus::BadRequest);
@@ -195,8 +194,8 @@ impl Host for ClusterHost {
         result
     }
 
-    /// Sends new eviction ranks of blocks to the node `target`, and returns the positions in `updates` of the blocks that
-    /// it lacks. Returns `None` if the call fails.
+    /// Sends new eviction ranks to the node `target`, and returns the positions in `updates` of the blocks that it does not
+    /// have. Returns `None` if the call fails.
     async fn update_ranks(
         &self,
         target: NodeId,
@@ -246,7 +245,7 @@ impl Host for ClusterHost {
     }
 }
 
-/// Returns the answer of a call; `None` if the call fails or takes longer than `timeout`.
+/// Returns a call's response; `None` if the call fails or takes longer than `timeout`.
 async fn await_answer<A>(
     call: impl Future<Output = Result<Response<A>, Status>>,
     timeout: Duration,
@@ -264,7 +263,7 @@ async fn await_answer<A>(
     }
 }
 
-/// Converts a copy to a put of the fabric. The put keeps the lease of the block, so its bytes are not copied.
+/// Converts a copy to a fabric put. The put holds the block's lease, so the bytes are not copied.
 fn put_item(copy: OutgoingCopy) -> PutItem {
     let OutgoingCopy { purpose, ack, block, lease, .. } = copy;
     let head = CopyHead {

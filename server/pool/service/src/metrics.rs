@@ -1,4 +1,4 @@
-//! The metrics of the pool.
+//! Pool metrics.
 
 use hearth_pool::policy::PoolSummary;
 use hearth_proto::NodeId;
@@ -7,7 +7,7 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use super::Pool;
 
-/// Copies the figures into the exporter.
+/// Copies the pool's metrics into the exporter.
 pub fn refresh_pool_metrics(pool: &Pool) {
     let status = pool.usage.status();
     counter!("hearth_pool_moved_bytes_total").absolute(status.moved_bytes);

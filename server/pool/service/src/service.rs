@@ -1,4 +1,4 @@
-//! The Pool service: parses the calls of other nodes.
+//! The Pool service: parses the calls from other nodes.
 
 use std::sync::Arc;
 
@@ -43,8 +43,8 @@ impl PoolService {
 }
 
 impl v1::pool_server::Pool for PoolService {
-    /// Passes another node's report of its space to the pool's coordinator, and returns the coordinator's answer. The
-    /// caller's zone is taken from the control state and long lists are cut, because the report is not trusted.
+    /// Passes another node's space report to the pool's coordinator, and returns the coordinator's response. The caller's
+    /// zone is taken from the control state and long lists are truncated, because the report is not trusted.
     async fn report_space(
         &self,
         request: Request<v1::ReportSpaceRequest>,
@@ -102,8 +102,7 @@ impl v1::pool_server::Pool for PoolService {
         Ok(Response::new(v1::WithdrawCopiesResponse {}))
     }
 
-    /// Sends copies of the requested blocks to the calling node, and answers when they are sent or the deadline has
-    /// passed.
+    /// Sends copies of the requested blocks to the calling node, and responds when they are sent or the deadline has passed.
     async fn copy_popular_blocks(
         &self,
         request: Request<v1::CopyPopularBlocksRequest>,
@@ -114,7 +113,7 @@ impl v1::pool_server::Pool for PoolService {
         self.check_caller(&request.cluster_id, request.node_id, request.blocks.len())?;
         let ids = request.blocks.iter().map(block_id).collect::<Result<_, _>>()?;
         let pool = Arc::clone(&self.pool);
-        // The threads of gRPC also serve Raft, and must not transfer blocks. The task ends by the deadline.
+        // The gRPC threads also serve Raft, and must not transfer blocks. The task finishes by the deadline.
         let task = self.data_threads.spawn(async move {
             let copies = hearth_pool::CopyRequest {
                 ids,

@@ -1,7 +1,7 @@
 //! Keyed hash function for tables whose keys come from untrusted engines.
 
-/// Multiplier of the hash function: an odd number without a bit pattern. With `shuttle` it is 1, so that tests with
-/// zero keys can choose the position of each block.
+/// The hash multiplier: an odd number with no regular bit pattern. With `shuttle` it is 1, so that tests with zero keys can
+/// choose each block's position.
 const MULTIPLIER: u64 = if cfg!(feature = "shuttle") { 1 } else { 0x9e37_79b9_7f4a_7c15 };
 
 /// Hashes a word: a 128-bit product with the keys is folded to 64 bits and multiplied once more.

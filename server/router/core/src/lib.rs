@@ -1,7 +1,7 @@
 //! Request routing: finds the worker on which a request is expected to finish first.
 //!
-//! The crate is pure: it has no clock, files, sockets or tasks. The caller passes in events of engines, reports of
-//! workers, chains of block hashes and the current time.
+//! The crate is pure: it has no clock, files, sockets or tasks. The caller passes in engine events, worker reports, block
+//! hash chains and the current time.
 //!
 //! ```text
 //! events of engines ──► events ──► catalog (index) ──┐ prefix that each worker holds
@@ -11,13 +11,13 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`events`] | decodes the KV cache events of engines, and puts them in order |
-//! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
+//! | [`events`] | decodes engines' KV cache events, and puts them in order |
+//! | [`catalog`] | each partition's workers, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |
-//! | [`stored`] | the keys under which engines store a prompt, and the prefix of it that the nodes have |
-//! | `cost` | models for the duration of prefills, decoding steps and transfers |
+//! | [`stored`] | the keys under which engines store a prompt, and the prefix that the nodes hold |
+//! | `cost` | latency models for prefills, decode steps and transfers |
 //! | [`placement`] | chooses a worker by its expected cost, and keeps reservations |
-//! | [`workers`] | speed, load and sessions of workers; the entry point for placements |
+//! | [`workers`] | worker speed, utilization and sessions; the entry point for placements |
 //! | [`queue`] | the gateway's queue, which decides when a request is placed |
 //!
 //! Read [`events::EventStream`], [`catalog::Catalog`] and [`workers::Fleet`] first. The index can be used alone:

@@ -1,4 +1,4 @@
-//! Planted bugs of the index and the catalog, for `tests/planted_bugs.rs`.
+//! Planted bugs in the index and the catalog, for `tests/planted_bugs.rs`.
 
 hearth_proto::planted_bugs! {
     /// The table points to the new location of moved blocks before the blocks are there.

@@ -1,4 +1,4 @@
-//! Errors of the `Router` service, with their gRPC and HTTP status codes.
+//! `Router` service errors, with their gRPC and HTTP status codes.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 
 use crate::json::{ErrorResponse, JsonError};
 
-/// Largest number of event sources that the router follows: twice the engines of a thousand hosts with eight each.
+/// Maximum event sources that the router follows: twice what a thousand hosts with eight engines each need.
 pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 16_384;
 
 /// The message for a `tenant` without workers. Users mistake that field for the namespace.

@@ -1,4 +1,4 @@
-//! JSON bodies that all HTTP routes share: the limits for parsing a request, and the form of an error.
+//! JSON handling that all HTTP routes share: request parsing limits and the error format.
 
 use hearth_proto::json::count_values;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
 
-/// Values in a request besides its tokens, as a multiple of the longest chain of hashes.
+/// Maximum JSON values in a request besides its tokens, as a multiple of the longest hash chain.
 const JSON_VALUES_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
 
 /// Body of an error response: the problem and its fix.

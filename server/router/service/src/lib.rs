@@ -1,11 +1,11 @@
-//! Router of a cluster: it selects the worker for a request from what workers hold and how busy they are.
+//! The cluster's router, which selects the worker for a request based on what workers hold and how busy they are.
 //!
-//! This crate connects the pure parts of the `hearth_router` crate with the network. The state has four
-//! owners: the catalog knows the blocks of the workers, the fleet their speed and load, the registry the
-//! publishers whose events are followed, and the engine table the engines that use Hearth. Stored blocks are looked up
-//! in the node's copy of the directory.
+//! This crate connects the pure parts of the `hearth_router` crate with the network. The state has four owners: the catalog
+//! tracks the workers' blocks, the fleet tracks their speed and utilization, the registry tracks the publishers whose events
+//! are followed, and the engine table tracks the engines that use Hearth. Stored blocks are looked up in the node's copy of
+//! the directory.
 //!
-//! Every call works in the namespace of its caller, and each owner keeps the namespaces apart (INV-TENANT).
+//! Every call runs in its caller's namespace, and each owner keeps the namespaces apart (INV-TENANT).
 //!
 //! One directory node is the router ([`Cluster::router`]). Only that node follows the engines and holds this state. All
 //! other nodes forward their calls to it.
@@ -18,8 +18,8 @@
 //!    [`Routing::with_forwarding`];
 //! 2. after it has joined, serves [`Routing::add_grpc_services`] and calls [`Routing::connect`] with its [`Cluster`],
 //!    an [`EvictionSource`] and a [`HintTarget`], and then spawns [`Routing::run`];
-//! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
-//! 4. stops the router by cancelling the token of [`Routing::new`] and awaiting [`Routing::close`].
+//! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each metrics export;
+//! 4. stops the router by cancelling the token passed to [`Routing::new`] and awaiting [`Routing::close`].
 //!
 //! # Parts
 //!
@@ -27,25 +27,25 @@
 //!
 //! | type | task |
 //! |---|---|
-//! | `Forwarder` | decides which node answers a call |
-//! | `Registry` | follows the KV events of the registered engines |
+//! | `Forwarder` | decides which node serves a call |
+//! | `Registry` | follows the registered engines' KV events |
 //! | `Hinter` | passes the hints for a prompt to the nodes with its blocks |
-//! | `Placer`, `Explainer` | select a worker, and explain a miss with the records of other nodes |
-//! | `PrefixLookup` | finds what workers and nodes hold of a chain |
-//! | `StoreLookup`, `MissCauses` | read the directory, and the eviction records of this node |
+//! | `Placer`, `Explainer` | select a worker, and explain a miss with other nodes' records |
+//! | `PrefixLookup` | finds the chain prefix that workers and nodes hold |
+//! | `StoreLookup`, `MissCauses` | read the directory, and this node's eviction records |
 //! | `EngineReports` | owns the engine table, and passes measurements to the fleet |
 //! | `RecentUsage`, `RouterMetrics` | count requests for the console and for Prometheus |
-//! | `LocalNode` | gives access to the cluster, the store and the clock of this node |
+//! | `LocalNode` | gives access to this node's cluster, store and clock |
 //!
 //! # Modules
 //!
 //! | module | content |
 //! |---|---|
 //! | `api` | the `Router` service, over gRPC and as JSON, and the `Engines` service |
-//! | `compat` | routes of Mooncake's conductor and Dynamo's indexer |
-//! | `ingest` | reports of engines, connections to them, and the application of their KV events |
+//! | `compat` | routes compatible with Mooncake's conductor and Dynamo's indexer |
+//! | `ingest` | engine reports, engine connections, and KV event processing |
 //! | `forwarding` | calls that reach a node which is not the router |
-//! | `tenancy` | the names of partitions, the fleet of each namespace, and the budgets that namespaces share |
+//! | `tenancy` | partition names, per-namespace fleets, and the budgets that namespaces share |
 //! | `usage` | recent prefixes, sessions and misses, for the web console |
 
 mod api;
@@ -99,7 +99,7 @@ pub use self::usage::UsageReport;
 /// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
 const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
 
-/// The interface of the router to its node. It creates and connects the parts of the router. Clones share the parts.
+/// The router's interface to its node. It creates and connects the router's components, which clones share.
 #[derive(Clone)]
 pub struct Routing {
     node: Arc<LocalNode>,
@@ -112,7 +112,7 @@ pub struct Routing {
     api: RouterApi,
 }
 
-/// Clock of the router, in milliseconds since the start of the node.
+/// The router's clock, in milliseconds since the node started.
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     started_at: Instant,
@@ -133,8 +133,7 @@ impl Clock {
         self.started_at + Duration::from_millis(at_ms)
     }
 
-    /// Converts a time of this clock to Unix time. The result does not depend on later adjustments of
-    /// the system clock.
+    /// Converts a time on this clock to Unix time. Later system clock adjustments do not affect the result.
     fn unix_ms_at(self, at_ms: u64) -> u64 {
         self.started_unix_ms.saturating_add(at_ms)
     }
@@ -161,8 +160,8 @@ async fn run_request<T: Send + 'static>(
 }
 
 impl Routing {
-    /// Creates a router that follows no publisher yet. `bytes_max` is the memory budget of its index of the workers'
-    /// blocks. Its tasks run on `threads`, and end when `stop` is cancelled.
+    /// Creates a router that follows no publisher yet. `bytes_max` is the memory budget for its worker block index. Its tasks
+    /// run on `threads`, until `stop` is cancelled.
     pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
         let random_seed: [u64; 2] = uuid::Uuid::new_v4().as_u64_pair().into();
         let catalog = Arc::new(Catalog::new(CatalogSettings::new(bytes_max, random_seed)));
@@ -222,7 +221,7 @@ impl Routing {
         Self::new(usize::MAX, threads.handle().clone(), CancellationToken::new())
     }
 
-    /// Connects this node with its cluster.
+    /// Connects the router to this node's cluster, eviction records and hint target.
     pub fn connect(
         &self,
         cluster: Cluster,
@@ -239,8 +238,8 @@ impl Routing {
         Box::pin(self.registry.follow_registrations())
     }
 
-    /// Adds the gRPC services `Router`, `Engines` and `RouterNodes` to `routes`. They do not check the permissions of callers.
-    /// `http_routes` answer the HTTP requests that other nodes forward, and must not forward them again.
+    /// Adds the gRPC services `Router`, `Engines` and `RouterNodes` to `routes`. They do not check caller permissions.
+    /// `http_routes` serve the HTTP requests that other nodes forward, and must not forward them again.
     pub fn add_grpc_services(
         &self,
         routes: Routes,
@@ -266,48 +265,49 @@ impl Routing {
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 
-    /// Returns the HTTP routes that only the router can answer. They do not check the permissions of callers, and
-    /// need a `CallerNamespace` among the extensions of each request.
+    /// Returns the HTTP routes that only the router can serve. They do not check caller permissions, and require a
+    /// `CallerNamespace` extension on each request.
     pub fn http_routes(&self) -> axum::Router {
         let compatible =
             compat::routes(Arc::clone(&self.registry), Arc::clone(&self.api.lookup), self.dumps.clone());
         limit_bodies(api::routes(self.api.clone()).merge(compatible))
     }
 
-    /// Returns routes that answer with `routes` while this node is the router, and otherwise forward each request.
+    /// Returns routes that serve requests with `routes` while this node is the router, and forward them otherwise.
     pub fn with_forwarding(&self, routes: axum::Router) -> axum::Router {
         limit_bodies(routes.route_layer(from_fn_with_state(Arc::clone(&self.api.forwarder), forward_http)))
     }
 
-    /// Waits until all tasks that follow publishers have ended. The caller must first cancel the token that it has
-    /// passed to [`Routing::new`].
+    /// Waits until all tasks that follow publishers have exited. The caller must first cancel the token that it passed to
+    /// [`Routing::new`].
     pub async fn close(&self) {
         self.registry.close().await;
     }
 
-    /// Copies the current values of the catalog, the fleet and the engines into the exporter.
+    /// Copies the current catalog, fleet and engine metrics to the exporter.
     pub fn refresh_metrics(&self) {
         let engine_states: Vec<_> = self.running_engines().iter().map(RunningEngine::state).collect();
         self.metrics.refresh(&self.catalog, &self.fleets, &engine_states);
         self.registry.refresh_metrics();
     }
 
-    /// Returns the served models of all namespaces. Only the router knows their numbers of engines and tokens.
+    /// Returns the served models in all namespaces. Only the router knows their engine and token counts.
     pub fn served_models(&self) -> Vec<ServedModel> {
         self.api.reports.served_models()
     }
 
-    /// Returns the running engines of all namespaces, with their problems. Only the router knows any.
+    /// Returns the running engines in all namespaces, with their problems. The result is empty unless this node is the
+    /// router.
     pub fn running_engines(&self) -> Vec<RunningEngine> {
         self.api.reports.running_engines()
     }
 
-    /// Returns the running engines of the namespace with this name.
+    /// Returns the running engines in the named namespace.
     pub fn running_engines_in(&self, namespace: &str) -> Vec<RunningEngine> {
         self.api.reports.running_engines_in(namespace)
     }
 
-    /// Returns a message for each model whose running engines hash prompts in a way that the router cannot repeat.
+    /// Returns a message for each model whose running engines hash prompts in a way that the router cannot reproduce.
     pub fn models_with_unknown_hashes(&self) -> Vec<String> {
         self.api.reports.models_with_unknown_hashes()
     }
@@ -333,15 +333,15 @@ impl Routing {
         self.usage.report(workers.into_iter().map(|worker| worker.partition))
     }
 
-    /// Drops the examples of misses whose lifetime has ended, so that no prompt stays in memory for long.
+    /// Drops expired miss examples, so that no prompt stays in memory for long.
     pub fn expire_miss_examples(&self) {
         self.usage.expire_miss_examples();
     }
 
-    /// Answers `ExplainMiss` for the chain of the latest miss with this reason.
+    /// Runs `ExplainMiss` on the chain from the latest miss with this reason.
     ///
     /// # Errors
-    /// A message for people: there is no such chain, or the router cannot explain it now.
+    /// A human-readable message if there is no such chain, or if the router cannot explain it now.
     pub async fn explain_latest_miss(
         &self,
         reason: MissReason,

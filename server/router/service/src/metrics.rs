@@ -1,4 +1,4 @@
-//! Metrics of the router.
+//! Router metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::node::LocalNode;
 use crate::tenancy::Fleets;
 use crate::tenancy::partition_names::served_name;
 
-/// Limit of the namespaces whose models have labels of their own. The exporter keeps a counter until the process ends.
+/// Maximum namespaces whose models get their own labels. The exporter keeps a counter until the process exits.
 const LABELLED_NAMESPACES_MAX: usize = 64;
 
 /// Records lookups and placements.
@@ -109,7 +109,7 @@ impl RouterMetrics {
         }
     }
 
-    /// Returns the value of the label `model` in metrics. The number of distinct values is bounded.
+    /// Returns the value for the `model` metric label. The label's cardinality is bounded.
     fn model_label(&self, namespace: NamespaceId, model: &str) -> Arc<str> {
         let mut models = self.models.lock();
         let is_new_tenant = namespace != NamespaceId::DEFAULT && !models.contains_key(&namespace);
@@ -123,7 +123,7 @@ impl RouterMetrics {
     }
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub fn describe_metrics() {
     describe_gauge!("hearth_router_active", "1 if this node is the router of the cluster, otherwise 0");
     describe_gauge!(

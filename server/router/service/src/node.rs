@@ -1,4 +1,4 @@
-//! The node on which the router runs: its cluster, its pool, the eviction records of its store, and its clock.
+//! The node on which the router runs: its cluster, its pool, its store's eviction records, and its clock.
 
 use std::sync::OnceLock;
 
@@ -11,14 +11,14 @@ use tokio::time::Instant;
 
 use crate::Clock;
 
-/// The block store of this node, as far as the router needs it: to explain why a block is missing.
+/// The router's view of this node's block store, used to explain why a block is missing.
 pub trait EvictionSource: Send + Sync {
-    /// Returns one record for each block, in the order of `blocks`. The record is empty if the store knows of no
-    /// eviction of the block. Every lookup with a miss calls this method, so it must not wait for I/O.
+    /// Returns one record for each block, in the same order as `blocks`. The record is empty if the store has no eviction
+    /// record for the block. Every lookup with a miss calls this method, so it must not wait for I/O.
     fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
 }
 
-/// The stores of all nodes, as far as the router needs them to carry out hints. Each call has at most 4,096 blocks.
+/// The router's interface to all nodes' stores, used to apply hints. Each call has at most 4,096 blocks.
 pub trait HintTarget: Send + Sync {
     /// Sets the retention of blocks on the nodes that store them.
     fn retain(&self, blocks: Vec<BlockId>, retention: Retention) -> BoxFuture<'_, ()>;
@@ -29,11 +29,11 @@ pub trait HintTarget: Send + Sync {
     /// Counts blocks as used by the request with this `trace`.
     fn mark_used(&self, blocks: Vec<BlockId>, trace: TraceParent);
 
-    /// Carries out a prefetch, and returns the outcome for each block.
+    /// Executes a prefetch, and returns the outcome for each block.
     fn prefetch(&self, call: PrefetchCall) -> BoxFuture<'_, Vec<PrefetchOutcome>>;
 }
 
-/// The part of a prefetch that concerns the blocks of one node.
+/// The part of a prefetch that covers one node's blocks.
 #[derive(Debug)]
 pub struct PrefetchCall {
     /// The namespace of the blocks.
@@ -95,8 +95,7 @@ impl LocalNode {
         self.cluster().map(|cluster| cluster.name().to_owned()).unwrap_or_default()
     }
 
-    /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
-    /// unknown block is empty.
+    /// Returns one eviction record per key from this node's store. An unknown block's record is empty.
     pub(crate) fn eviction_records(&self, namespace: NamespaceId, keys: &[BlockKey]) -> Vec<EvictionRecord> {
         let Some(source) = self.evictions.get() else { return vec![EvictionRecord::default(); keys.len()] };
         source.eviction_records(&block_ids(namespace, keys))

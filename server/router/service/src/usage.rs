@@ -1,4 +1,4 @@
-//! Recent use of the router, for the console: prefixes, sessions, and the latest miss of each reason.
+//! Recent router usage, for the console: prefixes, sessions, and the latest miss for each reason.
 //!
 //! Prefixes and sessions have too many distinct names to be metric labels. The tables are bounded, and are cleared when
 //! another node becomes the router.
@@ -21,12 +21,12 @@ use crate::tenancy::partition_names::served_name;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
 const ROWS_MAX: usize = 256;
-/// Maximum number of rows of each usage table that a report includes.
+/// Maximum rows that a report includes from each usage table.
 const REPORTED_ROWS_MAX: usize = 20;
 /// Time without a request after which a row expires, so that the tables show recent use. It also limits how long the
 /// prompt of an example stays in memory.
 const ROW_LIFETIME_MS: u64 = 600_000;
-/// Characters that are kept of the name of a session.
+/// Session names are truncated to this many characters.
 const SESSION_CHARS_MAX: usize = 128;
 /// Maximum average number of tokens per request that are hashed again for the usage tables. Hashing this many takes
 /// about ten microseconds.
@@ -36,7 +36,7 @@ const EXAMPLE_INTERVAL_MS: u64 = 1_000;
 /// Largest encoded chain of an example: about 300,000 tokens.
 const EXAMPLE_BYTES_MAX: usize = 1 << 20;
 
-/// Owns the tables, and adds the answered lookups and placements to them.
+/// Owns the usage tables, and records served lookups and placements in them.
 pub(crate) struct RecentUsage {
     tables: Mutex<UsageTables>,
     node: Arc<LocalNode>,
@@ -58,7 +58,7 @@ struct UnretainedPrompt {
     at_ms: u64,
 }
 
-/// The content of the tables, and the state of the engines. Times are those of the router's clock.
+/// The usage tables' contents and the engines' state. Times are on the router's clock.
 #[derive(Serialize)]
 pub struct UsageReport {
     now_ms: u64,
@@ -146,8 +146,8 @@ impl RecentUsage {
         is_recent.then(|| format!("one of {model:?} exceeds the budget by {excess_tokens} tokens"))
     }
 
-    /// Adds an answered placement to the tables that the console shows: its cached prefix, its miss, and the tokens of
-    /// its session. A dry run is ignored.
+    /// Adds a completed placement to the tables that the console shows: its cached prefix, its miss, and its session's
+    /// tokens. A dry run is ignored.
     pub(crate) fn record_placement(
         &self,
         request: &PlacePromptRequest,
@@ -182,8 +182,8 @@ impl RecentUsage {
         row.value.new_tokens += u64::from(plan.new_tokens);
     }
 
-    /// Adds an answered lookup or placement to the tables that the console shows. Counts a use of the chain's cached
-    /// prefix, which ends at `miss`, and keeps the miss as an example.
+    /// Adds a completed lookup or placement to the tables that the console shows. Counts a use of the chain's cached prefix,
+    /// which ends at `miss`, and keeps the miss as an example.
     pub(crate) fn record_chain(&self, chain: Option<&Chain>, partition: &PartitionKey, miss: Option<&Miss>) {
         let Some(chain) = chain else { return };
         let model = self.model_of(partition);
@@ -239,7 +239,7 @@ impl RecentUsage {
         Some((example.namespace, example.chain.clone()?))
     }
 
-    /// Drops the examples whose lifetime has ended or whose namespace is deleted, so that no prompt stays in memory for long.
+    /// Drops the examples that have expired or whose namespace is deleted, so that no prompt stays in memory for long.
     pub(crate) fn expire_miss_examples(&self) {
         let now_ms = self.node.clock.now_ms();
         self.tables.lock().examples.retain(|_, example| {
@@ -253,8 +253,8 @@ impl RecentUsage {
     }
 }
 
-/// Returns the sequence hash of the last block among the first `blocks_max` blocks of a chain, and the number of blocks
-/// up to there. That hash identifies the whole prefix. Returns `None` if the prefix has no complete block.
+/// Returns the sequence hash of the last block among the first `blocks_max` blocks of a chain, and the block count up to that
+/// point. That hash identifies the whole prefix. Returns `None` if the prefix has no complete block.
 fn last_block(chain: &Chain, partition: &PartitionKey, blocks_max: usize) -> Option<(u64, usize)> {
     let block_size = partition.block_size();
     let computed_hashes;

@@ -1,4 +1,4 @@
-//! Parsing of gRPC requests, and the statuses with which services refuse them.
+//! gRPC request parsing, and the statuses with which services refuse requests.
 
 pub mod request;
 pub mod status;

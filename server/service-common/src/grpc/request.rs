@@ -1,5 +1,4 @@
-//! Parsing of fields that several services share: the deadline, the namespace, the keys of blocks and the ids of
-//! pins.
+//! Parsers for the fields that several services share: deadline, namespace, block keys and pin ids.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -11,24 +10,24 @@ use tonic::metadata::MetadataMap;
 
 use super::status::malformed;
 
-/// Part of a call's time that is reserved for the transmission of the answer.
+/// The part of a call's time that is reserved for sending the response.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 /// Largest number of digits in a gRPC timeout.
 const TIMEOUT_DIGITS_MAX: usize = 8;
 
-/// The namespace of a caller. The authorization of a call adds it to the extensions of the request.
+/// The caller's namespace. Authorization adds it to the request extensions.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerNamespace(pub NamespaceId);
 
-/// The right to list the objects of all namespaces. The authorization of a call adds it to the extensions of the request.
+/// Permission to list objects in all namespaces. Authorization adds it to the request extensions.
 #[derive(Debug, Clone, Copy)]
 pub struct AllNamespaces;
 
-/// The address from which a caller has connected. The authorization of a call adds it to the extensions of the request.
+/// The caller's source address. Authorization adds it to the request extensions.
 #[derive(Debug, Clone, Copy)]
 pub struct CallerAddress(pub IpAddr);
 
-/// Returns the namespace of a call: that of a tenant's certificate, the one that an operator or a node has named, or else the
+/// Returns a call's namespace: the one in a tenant's certificate, the one that an operator or a node has named, or else the
 /// default namespace.
 pub fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
     match request.extensions().get() {
@@ -37,19 +36,18 @@ pub fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
     }
 }
 
-/// Returns the time by which a call must be answered, so that the answer reaches the caller before its
-/// deadline (INV-DEADLINE).
+/// Returns the time by which the node must respond to a call, so that the response reaches the caller before its deadline
+/// (INV-DEADLINE).
 pub fn deadline_of(metadata: &MetadataMap) -> Instant {
     Instant::now() + time_limit_of(metadata)
 }
 
-/// Returns the time until which a call waits for the latest state. After that it can still answer with the
-/// state of this node.
+/// Returns the time until which a call waits for the latest state. After that it can still respond with the local state.
 pub fn refresh_deadline_of(metadata: &MetadataMap) -> Instant {
     Instant::now() + time_limit_of(metadata) / 2
 }
 
-/// Returns the time that a call has on this node: the timeout of the caller, less the reserve for the answer.
+/// Returns the time that a call has on this node: the caller's timeout, minus the response margin.
 fn time_limit_of(metadata: &MetadataMap) -> Duration {
     let header = metadata.get("grpc-timeout").and_then(|value| value.to_str().ok());
     let timeout = match header.and_then(parse_timeout) {
@@ -82,12 +80,12 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// Parses the key of a block.
+/// Parses a block key.
 pub fn key_of(bytes: &[u8]) -> Result<BlockKey, Status> {
     BlockKey::try_from(bytes).map_err(|error| malformed(error.to_string()))
 }
 
-/// Parses the keys of a call and checks that there are at least `min_count`.
+/// Parses a call's keys and checks that there are at least `min_count`.
 pub fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec<BlockKey>, Status> {
     let count = keys.len();
     if !(min_count..=CHAIN_BLOCKS_MAX).contains(&count) {
@@ -98,12 +96,12 @@ pub fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec<BlockK
     keys.iter().map(|key| key_of(key.as_ref())).collect()
 }
 
-/// Parses the id of a pin, which the caller chooses.
+/// Parses a pin id, which the caller chooses.
 pub fn pin_id_of(bytes: &[u8]) -> Result<[u8; 16], Status> {
     bytes.try_into().map_err(|_| malformed(format!("a pin id must have 16 bytes, not {}", bytes.len())))
 }
 
-/// Parses the number of an urgency.
+/// Parses a numeric urgency.
 ///
 /// # Errors
 /// `InvalidArgument` for an unknown number.

@@ -1,10 +1,10 @@
-//! Conversion of errors into gRPC statuses.
+//! Converts errors to gRPC statuses.
 
 use hearth_cluster::{CommandError, ProposeError};
 use hearth_proto::v1::RefusalReason;
 use tonic::{Code, Status};
 
-/// Metadata header with the reason of a refusal, as the name of a [`RefusalReason`].
+/// Metadata header that carries the refusal reason, as a [`RefusalReason`] name.
 const REFUSAL_HEADER: &str = "hearth-refusal";
 
 /// Returns the status for a request that can never succeed in this form.
@@ -12,7 +12,7 @@ pub fn malformed(detail: impl Into<String>) -> Status {
     refused(RefusalReason::Malformed, detail)
 }
 
-/// Converts the error of a command.
+/// Converts a command error to a gRPC status.
 pub fn status_of(error: &CommandError) -> Status {
     let detail = error.to_string();
     match error {

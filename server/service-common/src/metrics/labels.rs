@@ -1,4 +1,4 @@
-//! Values of the labels of metrics, and the limit for labels with names that users choose.
+//! Metric label values, and the cardinality limit for labels with user-chosen names.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -8,12 +8,12 @@ use std::sync::Arc;
 use hearth_proto::router::MissReason;
 use parking_lot::RwLock;
 
-/// Largest number of values of a label. The exporter keeps a counter until the process ends.
+/// Maximum number of values per label. The exporter keeps a counter until the process exits.
 const LABEL_VALUES_MAX: usize = 64;
-/// The label of all further values. No namespace can have this name.
+/// The label value used beyond the limit. No namespace can have this name.
 pub const OTHER_LABEL: &str = "(other)";
 
-/// The values of a label: the first 64 that occur (INV-BOUND).
+/// A label's values, limited to the first 64 that occur (INV-BOUND).
 pub struct BoundedLabel<K>(RwLock<HashMap<K, Arc<str>>>);
 
 impl<K> Default for BoundedLabel<K> {
@@ -61,7 +61,7 @@ impl<K: Hash + Eq> BoundedLabel<K> {
     }
 }
 
-/// Returns the name of a reason, as `hearth explain` prints it.
+/// Returns a miss reason's name, as `hearth explain` prints it.
 pub fn reason_label(reason: MissReason) -> String {
     reason.as_str_name().trim_start_matches("MISS_REASON_").to_ascii_lowercase()
 }

@@ -1,7 +1,7 @@
-//! Histograms of durations, with fixed buckets of atomic counters.
+//! Latency histograms with fixed buckets and atomic counters.
 //!
-//! The histograms of the exporter store every sample until the next scrape, and allocate memory for it. These need two
-//! atomic additions for a sample, and constant memory.
+//! The exporter's histograms store every sample until the next scrape, and allocate memory for it. These histograms need two
+//! atomic additions per sample, and constant memory.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,44 +9,44 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Upper bounds of the buckets in microseconds, from a small block in shared memory to the deadlines of engines.
+/// Bucket upper bounds in microseconds, ranging from a small shared memory transfer to engine deadlines.
 const BOUNDS_US: [u64; 17] = [
     10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 5_000_000,
 ];
 
-/// Durations of gets.
+/// Get latency.
 pub static GET_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_get_seconds",
     "Time from the search for a block until it is sent, or until a client on this host has read it, by tier and transport",
 );
-/// Durations of puts.
+/// Put latency.
 pub static PUT_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_put_seconds",
     "Time to reserve memory for a block, receive it and store it, by transport; tier nvme counts durable puts",
 );
-/// Durations of lookups.
+/// Lookup latency.
 pub static LOOKUP_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_lookup_seconds",
     "Time to look up a chain, by index: the directory of stored blocks, the same before a put, or the router's index of engines",
 );
-/// Durations of placements.
+/// Placement latency.
 pub static PLACE_SECONDS: LatencyMetric =
     LatencyMetric::new("hearth_place_seconds", "Time to select a worker for a request, its lookup included");
 
 static METRICS: [&LatencyMetric; 4] = [&GET_SECONDS, &PUT_SECONDS, &LOOKUP_SECONDS, &PLACE_SECONDS];
 
-/// The histograms with one name.
+/// The histograms that share one metric name.
 pub struct LatencyMetric {
     name: &'static str,
     description: &'static str,
     histograms: Mutex<Vec<(Vec<Label>, &'static LatencyHistogram)>>,
 }
 
-/// Name and value of a label. Both are constants, so the number of histograms is bounded, and nothing needs escaping.
+/// A label's name and value. Both are constants, so the number of histograms is bounded, and nothing needs escaping.
 type Label = (&'static str, &'static str);
 
-/// The durations of one kind of operation. It has cache lines of its own, because many threads write to it.
+/// The latency histogram for one operation type. It has dedicated cache lines, because many threads write to it.
 #[derive(Default)]
 #[repr(align(64))]
 pub struct LatencyHistogram {
@@ -97,7 +97,7 @@ impl LatencyHistogram {
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the timer of an operation that began at `started_at`.
+    /// Returns a timer for an operation that started at `started_at`.
     pub fn time_from(&'static self, started_at: Instant) -> LatencyTimer {
         LatencyTimer { histogram: self, started_at }
     }
@@ -134,7 +134,7 @@ impl Drop for LatencyTimer {
     }
 }
 
-/// Returns all histograms in the text format of Prometheus.
+/// Returns all histograms in the Prometheus text format.
 pub fn render_histograms() -> String {
     let mut text = String::new();
     for metric in METRICS {
@@ -143,7 +143,7 @@ pub fn render_histograms() -> String {
     text
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub fn describe_metrics() {
     for metric in METRICS {
         metrics::describe_histogram!(metric.name, metric.description);

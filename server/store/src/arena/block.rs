@@ -1,4 +1,4 @@
-//! A block in the arena and the leases on it.
+//! An arena block and its leases.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -77,7 +77,7 @@ impl HostBlock {
     }
 }
 
-/// Shared, read-only access to the bytes of one block, without a time limit.
+/// Shared, read-only access to one block's bytes, without a time limit.
 ///
 /// *Invariants*: the bytes are exactly those that were put (INV-BYTES), and never change. The slot is not
 /// reused while a lease exists, even if the block is evicted or removed, or the store is closed.
@@ -99,7 +99,7 @@ impl Lease {
         self.block.generation
     }
 
-    /// Checksum of the payload.
+    /// The payload checksum.
     pub fn crc32(&self) -> u32 {
         self.block.crc32
     }

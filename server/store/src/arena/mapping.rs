@@ -1,4 +1,4 @@
-//! The memory of the arena: a memfd that is mapped once. Clients on the same host can map the same bytes.
+//! The arena's memory: a memfd that is mapped once. Clients on the same host can map the same bytes.
 #![allow(unsafe_code)] // Mapping memory has no safe form; this file is the only one that does it.
 
 use std::ffi::CStr;
@@ -134,7 +134,7 @@ impl Mapping {
         NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))
     }
 
-    /// Allocates the pages of a range of bytes now, as [`allocate_huge_pages`] does.
+    /// Allocates the pages in a byte range now, as [`allocate_huge_pages`] does.
     pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
         assert!(range.end <= self.len_bytes, "a part of the arena");
         if self.is_hugetlb {

@@ -1,11 +1,11 @@
-//! The arena: one memory region that is divided into slots, and the leases on its blocks.
+//! The arena: one memory region divided into slots, and the leases on its blocks.
 //!
-//! A slot has one exclusive owner while it is filled ([`SlotMut`]). Then it becomes an immutable block that
-//! any number of [`Lease`]s share. Its memory returns to the arena with the last reference, which may belong
-//! to the index, to a lease or to a transfer in flight.
+//! A slot has one exclusive owner while it is filled ([`SlotMut`]). It then becomes an immutable block that any number of
+//! [`Lease`]s can share. Its memory returns to the arena when the last reference is dropped. The index, a lease or an
+//! in-flight transfer may hold that reference.
 //!
-//! On a host with several NUMA nodes, each node has an equal range of the arena, which is one stripe of the space map. A
-//! slot comes from the range of the calling thread's node if that has space. All ranges share one order of eviction.
+//! On a host with several NUMA nodes, each node has an equal arena range, which is one stripe in the space map. A slot is
+//! allocated on the calling thread's node if that node has space. All ranges share one eviction order.
 
 mod block;
 mod mapping;
@@ -46,7 +46,7 @@ const LOCALITY_FREE_DIVISOR: u64 = 64;
 /// Smallest part of the arena for which a thread is started to allocate it.
 const PREFAULT_BYTES_MIN: usize = 64 << 20;
 
-/// The memory of the DRAM tier, and the map of its slots.
+/// The DRAM tier's memory and its slot map.
 pub(crate) struct Arena {
     mapping: Mapping,
     /// One range for each stripe. An arena that is not divided among NUMA nodes has one range without a node.
@@ -56,7 +56,7 @@ pub(crate) struct Arena {
     wait_queues: WaitQueues,
 }
 
-/// The part of the arena that is one stripe of the space map.
+/// An arena range that forms one stripe in the space map.
 struct ArenaRange {
     bytes: Range<usize>,
     node: Option<NumaNode>,
@@ -69,8 +69,8 @@ impl Arena {
         Self::on_nodes(arena_bytes, extent_bytes, &[])
     }
 
-    /// Maps an arena of `arena_bytes`, rounded down to whole extents, and gives each of `nodes` an equal range of it. The
-    /// arena stays undivided if `nodes` is empty, or if a node would get fewer than [`RANGE_EXTENTS_MIN`] extents.
+    /// Maps an arena of `arena_bytes`, rounded down to whole extents, and gives each of `nodes` an equal range. The arena
+    /// stays undivided if `nodes` is empty, or if a node would get fewer than [`RANGE_EXTENTS_MIN`] extents.
     pub(crate) fn on_nodes(
         arena_bytes: u64,
         extent_bytes: usize,
@@ -115,8 +115,8 @@ impl Arena {
         Ok(Arc::new(Self { mapping, ranges, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
     }
 
-    /// Allocates a slot for a payload, preferably on the NUMA node of the calling thread. Evicts nothing, and returns
-    /// `None` if no free range of sectors is long enough.
+    /// Allocates a slot for a payload, preferably on the calling thread's NUMA node. Evicts nothing, and returns `None` if no
+    /// free sector range is long enough.
     pub(crate) fn allocate(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         let stripe = self.local_stripe();
@@ -124,9 +124,9 @@ impl Arena {
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
-    /// True if the caller should evict blocks so that a slot of `sectors` can come from its own NUMA node. That is the
-    /// case if the range of that node has no space for the slot, and less than 1/[`LOCALITY_FREE_DIVISOR`] of the whole
-    /// arena is free. The second condition limits how much memory stays unused for the sake of locality.
+    /// True if the caller should evict blocks so that a slot of `sectors` can come from its local NUMA node. That is the case
+    /// if that node's range has no space for the slot, and less than 1/[`LOCALITY_FREE_DIVISOR`] of the whole arena is free.
+    /// The second condition limits how much memory stays unused to preserve locality.
     pub(crate) fn needs_local_space(&self, sectors: u32) -> bool {
         let Some(stripe) = self.local_stripe() else { return false };
         let space = self.space.lock();
@@ -134,8 +134,8 @@ impl Arena {
         !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
     }
 
-    /// Returns the stripe of the space map that belongs to the NUMA node of the calling thread. Returns `None` if the
-    /// arena has no range on that node, or is not divided among nodes.
+    /// Returns the space map stripe for the calling thread's NUMA node. Returns `None` if the arena has no range on that
+    /// node, or is not divided among nodes.
     fn local_stripe(&self) -> Option<u16> {
         let index = self.ranges.iter().position(ArenaRange::is_local)?;
         Some(index as u16)
@@ -178,8 +178,8 @@ impl Arena {
         }
     }
 
-    /// Divides the arena into parts and allocates the pages of each part on a thread of its own. Waits for the threads,
-    /// and returns the first error. Each thread runs on the NUMA node of its part, so that the pages come from that node.
+    /// Divides the arena into parts and allocates each part's pages on a separate thread. Waits for the threads and returns
+    /// the first error. Each thread runs on its part's NUMA node, so that the pages come from that node.
     fn prefault_on_threads<'scope>(&'scope self, scope: &'scope Scope<'scope, '_>) -> io::Result<()> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let mut threads = Vec::new();
@@ -220,12 +220,12 @@ impl Arena {
         self.wait_queues.notify_waiters();
     }
 
-    /// Waits behind the earlier calls that need a slot of `sectors`, and then calls `attempt` until it returns a value. A
-    /// failed attempt is repeated when a slot may have become free, or at the time that `next_retry_at` returns. That
-    /// function gets the clock's microseconds at the start of the attempt, which may have missed every later event.
+    /// Queues behind earlier calls that need a slot of `sectors`, then calls `attempt` until it returns a value. A failed
+    /// attempt is retried when a slot may have become free, or at the time that `next_retry_at` returns. `next_retry_at`
+    /// receives the attempt's start time in microseconds, because the attempt may have missed any later event.
     ///
-    /// Cancel safe: a dropped call leaves the queue. When the last call leaves a queue, the reservation of a window for
-    /// its record size ends.
+    /// Cancel safe: a dropped call leaves the queue. When the last call leaves a queue, the window reservation for its record
+    /// size is released.
     pub(crate) async fn wait_for_slot<T>(
         &self,
         sectors: u32,

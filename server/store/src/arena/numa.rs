@@ -1,6 +1,6 @@
-//! The NUMA nodes that this process may use, and the placement of memory and threads on them.
+//! The NUMA nodes that this process may use, and memory and thread placement on them.
 //!
-//! Placement only affects speed, so a system call that is refused is logged and otherwise ignored.
+//! Placement only affects speed, so a failed system call is logged and otherwise ignored.
 #![allow(unsafe_code)] // System calls that take masks by their addresses.
 
 use std::fs::{canonicalize, read_dir, read_to_string};
@@ -21,9 +21,9 @@ pub struct NumaNode {
 }
 
 impl NumaNode {
-    /// Returns the nodes of which the cpuset and the affinity of this process allow both memory and processors.
+    /// Returns the NUMA nodes on which this process's cpuset and affinity allow both memory and processors.
     ///
-    /// Returns none if there is nothing to place: only one node is allowed, or the operator has chosen a memory policy,
+    /// Returns an empty list if placement does not apply: only one node is allowed, or the operator has set a memory policy,
     /// as with `numactl --interleave`.
     pub fn detect() -> Vec<Self> {
         if has_memory_policy() {
@@ -33,8 +33,8 @@ impl NumaNode {
         Self::allowed(&status, read_cpu_list)
     }
 
-    /// Returns the numbers of the NUMA nodes that have no processors, and whose memory this process may use. On some
-    /// hosts such nodes are the memory of GPUs, which the arena should not take.
+    /// Returns the ids of NUMA nodes that have no processors but whose memory this process may use. On some hosts such nodes
+    /// are GPU memory, which the arena should not use.
     pub fn detect_without_processors() -> Vec<u32> {
         let status = read_to_string("/proc/self/status").unwrap_or_default();
         let Ok(with_processors) = read_to_string("/sys/devices/system/node/has_cpu") else {
@@ -46,7 +46,7 @@ impl NumaNode {
         numbers
     }
 
-    /// Restricts the calling thread, and the threads that it starts later, to the processors of this node.
+    /// Restricts the calling thread, and the threads that it starts later, to this node's processors.
     pub fn pin_thread(&self) {
         let mask = bit_mask(&self.cpus);
         // SAFETY: `sched_setaffinity` reads the given number of bytes, which the mask has.
@@ -70,9 +70,9 @@ impl NumaNode {
         })
     }
 
-    /// Asks the kernel to take the pages of an address range from this NUMA node while the node has free memory. This
-    /// policy also keeps the kernel's automatic balancing from moving the pages. If the system refuses the policy, as
-    /// containers may, each page comes from the node of the thread that touches it first.
+    /// Asks the kernel to allocate an address range's pages on this NUMA node while the node has free memory. This policy
+    /// also keeps the kernel's automatic balancing from moving the pages. If the system refuses the policy, as containers
+    /// may, each page comes from the node on which it is first touched.
     pub(super) fn prefer_for(&self, address: *mut u8, len_bytes: usize) {
         let mask = bit_mask(&[self.number]);
         // `mbind` reads one bit fewer than the number that it is given.
@@ -100,7 +100,7 @@ impl NumaNode {
     }
 
     /// Returns the nodes with allowed memory and processors, or none if there is only one. `status` is the text of
-    /// `/proc/PID/status`, and `cpu_list` returns the processors of a node.
+    /// `/proc/PID/status`, and `cpu_list` returns a node's processors.
     fn allowed(status: &str, cpu_list: impl Fn(u32) -> Option<String>) -> Vec<Self> {
         let allowed_cpus = list_in_status(status, "Cpus_allowed_list:");
         let mut nodes = Vec::new();
@@ -115,12 +115,12 @@ impl NumaNode {
     }
 }
 
-/// Reads the list of the processors of a node.
+/// Reads a node's processor list.
 fn read_cpu_list(number: u32) -> Option<String> {
     read_to_string(format!("/sys/devices/system/node/node{number}/cpulist")).ok()
 }
 
-/// Returns the number of the NUMA node of the device that `folder` describes in sysfs, or `None` if the folder names no
+/// Returns the NUMA node id of the device that the sysfs directory `folder` describes, or `None` if the directory names no
 /// node.
 fn number_of_sysfs_device(folder: &Path) -> Option<u32> {
     let name = folder.file_name()?.to_str()?;
@@ -132,7 +132,7 @@ fn number_of_sysfs_device(folder: &Path) -> Option<u32> {
     entries.flatten().find_map(|entry| read_node_number(&entry.path()))
 }
 
-/// Reads the file `numa_node` in a folder of sysfs. `None` if it is missing or names no node.
+/// Reads the `numa_node` file in a sysfs directory. Returns `None` if the file is missing or names no node.
 fn read_node_number(folder: &Path) -> Option<u32> {
     let text = read_to_string(folder.join("numa_node")).ok()?;
     text.trim().parse().ok()
@@ -148,7 +148,7 @@ fn has_memory_policy() -> bool {
     mode != libc::MPOL_DEFAULT
 }
 
-/// Returns the list in the line of `/proc/PID/status` that begins with `name`.
+/// Returns the list in the `/proc/PID/status` line that starts with `name`.
 ///
 /// *Source*: proc_pid_status(5).
 fn list_in_status(status: &str, name: &str) -> Vec<u32> {

@@ -1,4 +1,4 @@
-//! Prefetching of memory into the processor's cache.
+//! Memory prefetching into the CPU cache.
 
 use hearth_proto::prefetch_address;
 

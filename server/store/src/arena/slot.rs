@@ -1,4 +1,4 @@
-//! One slot of the arena and its exclusive owner.
+//! An arena slot and its exclusive owner.
 #![allow(unsafe_code)] // Slots turn addresses of the arena into slices; ownership makes that sound.
 
 use std::fmt;
@@ -10,11 +10,11 @@ use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
 
 use super::Arena;
 
-/// An allocated slot: payload, padding and footer. Returns to the arena on drop. The layout is that of a
-/// record on disk, so a transfer needs no copy.
+/// An allocated slot: payload, padding and footer. Returns to the arena on drop. The layout matches the on-disk record, so a
+/// transfer needs no copy.
 ///
-/// *Invariant*: no two `Slot`s of an arena overlap, so the owner of a `Slot` or of a mutable borrow has
-/// exclusive access to its bytes.
+/// *Invariant*: no two `Slot`s in an arena overlap, so the owner of a `Slot` or of a mutable borrow has exclusive access to
+/// its bytes.
 pub(crate) struct Slot {
     base: *mut u8,
     arena: Arc<Arena>,
@@ -67,10 +67,10 @@ impl Slot {
         self.record_sectors as usize * SECTOR_BYTES
     }
 
-    /// Returns the address of the record for io_uring. It is aligned to a sector, and [`Slot::record_len`] bytes follow.
+    /// Returns the record address for io_uring. It is sector-aligned, and [`Slot::record_len`] bytes follow.
     ///
-    /// The kernel may read from it while the slot is shared, and write to it while the slot is owned
-    /// exclusively. The driver keeps the slot until the kernel has ended the transfer.
+    /// The kernel may read from it while the slot is shared, and write to it while the slot is owned exclusively. The driver
+    /// keeps the slot until the kernel has completed the transfer.
     pub(crate) fn record_address(&self) -> *mut u8 {
         self.base
     }
@@ -119,8 +119,8 @@ impl SlotMut {
         Self { slot, crc32: None }
     }
 
-    /// Sets the crc32 of the payload, if the caller has just computed it. The store does not compute it again
-    /// unless the slot is written to.
+    /// Sets the payload crc32 when the caller has just computed it. The store does not recompute it unless the slot is
+    /// modified.
     pub fn set_crc32(&mut self, crc32: u32) {
         self.crc32 = Some(crc32);
     }

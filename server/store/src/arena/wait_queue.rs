@@ -1,8 +1,7 @@
-//! Wait queues for free slots of the arena: one per record size, in the order of arrival.
+//! FIFO wait queues for free arena slots, one per record size.
 //!
-//! Only the first waiter of a queue tries again when a slot may be free. So one call per size is woken,
-//! however many wait, and a size without a free slot does not block the others. A queue exists while it has
-//! waiters.
+//! Only the first waiter in a queue retries when a slot may be free. Only one call per size is therefore woken, however many
+//! are waiting, and a size with no free slot does not block other sizes. A queue exists while it has waiters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +44,7 @@ impl WaitQueues {
         }
     }
 
-    /// Counts the caller as a waiter for a slot of `sectors`, and returns the queue of that size, which is created if
+    /// Registers the caller as a waiter for a slot of `sectors`, and returns the queue for that size, creating it if
     /// necessary. The caller must call [`WaitQueues::leave`] when it stops waiting.
     pub(super) fn join(&self, sectors: u32) -> Arc<WaitQueue> {
         let mut queues = self.queues.lock();

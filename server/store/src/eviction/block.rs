@@ -1,4 +1,4 @@
-//! Blocks as the eviction queues and the evictor describe them.
+//! The block descriptions that the eviction queues and the evictor use.
 
 use hearth_proto::NamespaceId;
 

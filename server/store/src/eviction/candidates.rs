@@ -6,9 +6,9 @@ use hearth_proto::v1::{BlockRank, EvictionQueue};
 use super::{QueueKind, QueuePosition, Tick};
 use crate::eviction::PriorityLevel;
 
-/// The value of a block for the space that it takes. The lowest value is evicted first.
+/// A block's value relative to the space that it occupies. The lowest value is evicted first.
 ///
-/// The size of the block does not matter: a block of twice the size saves about twice the work with each use.
+/// Block size does not matter: a block twice as large saves about twice the work on each use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockValue {
     pub(crate) level: PriorityLevel,

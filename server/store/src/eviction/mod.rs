@@ -1,11 +1,10 @@
-//! Eviction: which block leaves a full tier, and which blocks are written to NVMe.
+//! Eviction policy: which block is evicted from a full tier, and which blocks are written to NVMe.
 //!
-//! Blocks of the lowest effective priority are evicted first. Within a priority, demoted blocks go first, and then
-//! the least recently used ones (LRU). All nodes can compare this order. A hit changes only the index entry of its
-//! block; the queues follow when space is needed.
+//! Blocks with the lowest effective priority are evicted first. Within a priority, demoted blocks go first, then the least
+//! recently used ones (LRU). This order is comparable across nodes. A hit changes only the block's index entry; the queues
+//! are updated lazily when space is needed.
 //!
-//! These modules do no I/O. Time and random seeds come from the caller, and so does the state of the
-//! candidates.
+//! These modules do no I/O. The caller supplies time, random seeds and candidate state.
 
 mod block;
 mod candidates;

@@ -1,4 +1,4 @@
-//! The time of a use, and the place of a block in the eviction queues.
+//! Access times, and a block's position in the eviction queues.
 
 use hearth_proto::limits::LIVE_BLOCK_MS;
 
@@ -13,7 +13,7 @@ pub(crate) struct Tick(pub(super) u32);
 impl Tick {
     /// A tick has 2^N microseconds, where N is this value.
     const LENGTH_LOG2_US: u32 = 16;
-    /// Bits of a tick. The other two bits of a stored [`QueuePosition`] are its queue.
+    /// Tick width in bits. The other two bits in a stored [`QueuePosition`] identify its queue.
     const BITS: u32 = 30;
     const MAX: u32 = (1 << Self::BITS) - 1;
 
@@ -34,7 +34,7 @@ impl Tick {
     }
 }
 
-/// The place of a block in the eviction queues of a tier.
+/// A block's position in a tier's eviction queues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueuePosition {
     /// The queue.

@@ -1,4 +1,4 @@
-//! The order of priorities in which blocks are evicted.
+//! The priority order for eviction.
 
 use hearth_proto::Priority;
 
@@ -6,7 +6,7 @@ use hearth_proto::Priority;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PriorityLevel(u8);
 
-/// The priority of a block, with its end.
+/// A block's priority and its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EffectivePriority {
     pub(crate) level: PriorityLevel,
@@ -16,7 +16,7 @@ pub(crate) struct EffectivePriority {
 
 impl PriorityLevel {
     pub(crate) const LOWEST: Self = Self(0);
-    /// The level after the end of a retention.
+    /// The level after a retention expires.
     pub(crate) const DEFAULT: Self = Self::of(Priority::DEFAULT);
     /// Priority of pinned blocks, which are never evicted.
     pub(crate) const PINNED: Self = Self(u8::MAX);

@@ -1,4 +1,4 @@
-//! The queues into which each priority is divided. The index on disk records their numbers.
+//! The queues into which each priority is divided. The on-disk index records their numbers.
 
 /// The part of a priority to which a block belongs. The lowest is evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

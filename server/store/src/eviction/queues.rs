@@ -1,4 +1,4 @@
-//! The eviction queues of a tier: two for each priority.
+//! A tier's eviction queues, two per priority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ pub(crate) struct EvictionQueues<H> {
     queues: BTreeMap<QueueKey, RecencyQueue<H>>,
     /// When candidates get the default priority, in microseconds.
     expiries: BTreeSet<(u64, H)>,
-    /// The time of each candidate in `expiries`. The caller does not know it, because a use postpones the end of a
-    /// priority without changing the queues.
+    /// Each candidate's time in `expiries`. The caller does not know this time, because a use postpones the priority's expiry
+    /// without updating the queues.
     expiry_times_us: BTreeMap<H, u64>,
 }
 
@@ -39,8 +39,8 @@ impl<H> Default for EvictionQueues<H> {
 }
 
 impl<H: Copy + Ord> EvictionQueues<H> {
-    /// Adds a candidate to the queue of its priority and position, and schedules the end of its priority if that has one.
-    /// The caller must store `queue_position`, because the queues read it back through [`EvictionCandidates::state`].
+    /// Adds a candidate to the queue for its priority and position, and schedules the priority's expiry, if any. The caller
+    /// must store `queue_position`, because the queues read it back through [`EvictionCandidates::state`].
     pub(crate) fn insert(
         &mut self,
         candidate: H,
@@ -70,13 +70,13 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         self.take(priority.level, candidate, queue_position);
     }
 
-    /// The earliest time at which the priority of a candidate is to end.
+    /// The earliest time at which a candidate's priority is due to expire.
     pub(crate) fn next_expiry_us(&self) -> Option<u64> {
         self.expiries.first().map(|(at_us, _)| *at_us)
     }
 
-    /// Returns a candidate whose priority was to end by `now_us` when it was inserted. The caller removes the candidate,
-    /// and inserts it with its current priority.
+    /// Returns a candidate whose priority, as recorded at insertion, expires by `now_us`. The caller removes the candidate
+    /// and reinserts it with its current priority.
     pub(crate) fn next_expired(&self, now_us: u64) -> Option<H> {
         let (at_us, candidate) = *self.expiries.first()?;
         if at_us <= now_us { Some(candidate) } else { None }
@@ -130,13 +130,13 @@ impl<H: Copy + Ord> EvictionQueues<H> {
         oldest
     }
 
-    /// Returns the oldest candidate of the queue `key` that can be evicted, and requeues the candidates before it.
+    /// Returns the oldest evictable candidate in the queue `key`, and requeues the candidates before it.
     ///
-    /// A hit records only its time and leaves the queues unchanged. So a candidate that was used since it was queued
-    /// moves to the normal queue here. A busy candidate, such as a leased block, moves to the end of its own queue.
+    /// A hit records only its time and leaves the queues unchanged. So a candidate that was used since it was queued moves to
+    /// the normal queue here. A busy candidate, such as a leased block, moves to the tail of its own queue.
     fn settle(&mut self, key: QueueKey, now: Tick, candidates: &impl EvictionCandidates<H>) -> Option<H> {
         let mut front = None;
-        // Busy candidates stay out of the queue until the search ends, or it would find them again for ever.
+        // Busy candidates stay out of the queue until the search ends. Otherwise the search would revisit them forever.
         let mut busy = Vec::new();
         while let Some(queue) = self.queues.get_mut(&key)
             && let Some((candidate, state)) = queue.front(candidates)

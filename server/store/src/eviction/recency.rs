@@ -1,13 +1,13 @@
-//! Candidates in the order of the times by which they were queued.
+//! Eviction candidates, ordered by the times under which they were queued.
 //!
-//! Only the oldest candidates are sorted. The others are in unsorted buckets, each for a range of times.
+//! Only the oldest candidates are sorted. The others are in unsorted buckets, each covering a time range.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{CandidateState, EvictionCandidates, Tick};
 
-/// Number of candidates after which a new bucket begins. They are read and sorted together.
+/// Number of candidates after which a new bucket starts. A bucket's candidates are read and sorted together.
 const BUCKET_LEN: usize = 512;
 
 /// Number of sorted candidates above which an insertion is too slow. Blocks that other nodes move here may all be older

@@ -1,22 +1,22 @@
-//! The start of each recent request.
+//! Start times of recent requests.
 //!
-//! A block is useless without those before it in its chain, but the end of a prompt is read and stored last. Therefore
-//! all blocks of a request count as used when the request began, and the deepest is evicted first. Clients name the
-//! request of each call by its trace.
+//! A block is useless without its predecessors in the chain, but a prompt's tail is read and stored last. All blocks in a
+//! request therefore count as used at the request's start time, and the deepest block is evicted first. Clients identify each
+//! call's request by its trace.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::Tick;
 
-/// Number of remembered requests, 8 bytes each: far more than a host serves at once.
+/// Number of remembered requests, 8 bytes each: far more than a host serves concurrently.
 const REQUESTS: usize = 1 << 16;
-/// Time after which a request begins again. It covers the prefill of a long prompt. Without a limit, the blocks of a
-/// client with one trace for all its calls would never count as used again.
+/// Time after which a request's start time is reset. It is long enough to prefill a long prompt. Without a limit, a client
+/// that uses one trace for all calls would never refresh its blocks' access times.
 const REQUEST_US_MAX: u64 = 60_000_000;
 
 /// When each recent request made its first call to this store. A request replaces the earlier one with the same index.
 pub(crate) struct RecentRequests {
-    /// The upper half of a word is that of the request's hash, and the lower half is the start.
+    /// Each word holds the request hash's upper 32 bits in its upper half, and the start time in its lower half.
     words: Box<[AtomicU64]>,
 }
 

@@ -1,10 +1,10 @@
-//! Retention of blocks, and the rule for writing them to NVMe.
+//! Block retention, and the rule for writing blocks to NVMe.
 
 use hearth_proto::limits::RAISED_PRIORITY_MS_MAX;
 use hearth_proto::{AckLevel, Priority, Retention};
 
-/// Difference from which the ends of two retentions count as different, in microseconds. An end is rounded up with each
-/// transfer, so copies that exchange their ranks would otherwise extend it for ever.
+/// Minimum difference for two retention expiry times to count as different, in microseconds. Each transfer rounds the expiry
+/// up, so replicas that exchange eviction ranks would otherwise extend it forever.
 const END_TOLERANCE_US: u64 = 1_000_000;
 
 /// How long a block is kept, on the store's own clock.
@@ -67,9 +67,9 @@ impl BlockRetention {
         self.priority > Priority::DEFAULT && self.expires_at_us.is_some_and(|end_us| end_us > at_us)
     }
 
-    /// True if `other` has a priority above the default that is not higher than this one, and ends earlier. The caller
-    /// then keeps this retention, because several clients may retain a shared prefix in any order, and each relies on
-    /// its own duration.
+    /// True if `other` has a priority above the default that is not higher than this one, and expires earlier. The caller
+    /// then keeps this retention, because several clients may retain a shared prefix in any order, and each relies on its own
+    /// duration.
     pub(crate) fn outlasts(&self, other: &Self) -> bool {
         self.priority >= other.priority
             && other.priority > Priority::DEFAULT

@@ -1,4 +1,4 @@
-//! The index entry of one block. It is packed, because a store may have hundreds of millions.
+//! A block's index entry. It is packed because a store may hold hundreds of millions of entries.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -19,7 +19,7 @@ const PENDING: u64 = ABSENT - 1;
 pub(crate) const SECTORS_MAX: u64 = PENDING;
 /// The `host` of an entry without a block in the arena. A shard has fewer entries.
 const NO_HOST: [u8; 3] = [u8::MAX; 3];
-/// The `expires` of a retention without an end.
+/// The `expires` value for a retention that never expires.
 const NEVER: u32 = 0;
 /// Unit of `expires`: a tenth of a second, with which 32 bits last for 13 years.
 const EXPIRY_UNIT_US: u64 = 100_000;
@@ -44,7 +44,7 @@ pub(crate) struct IndexEntry {
     namespace: u32,
     /// The lower and the upper half. A `u64` would align the entry to 8 bytes.
     generation: [u32; 2],
-    /// The lower 32 bits of the first sector of the replica on NVMe, of `ABSENT` or of `PENDING`.
+    /// The lower 32 bits of the NVMe replica's first sector, `ABSENT` or `PENDING`.
     sector_low: u32,
     /// Never zero, so that an empty `Option<IndexEntry>` needs no extra bytes.
     payload_len: NonZeroU32,
@@ -55,7 +55,7 @@ pub(crate) struct IndexEntry {
     /// Position in the eviction queues of the NVMe tier.
     queue_position: u32,
     pub(crate) used_at: Tick,
-    /// The end of the retention, in units of `EXPIRY_UNIT_US` since the store opened, or `NEVER`.
+    /// The retention expiry, in units of `EXPIRY_UNIT_US` since the store opened, or `NEVER`.
     expires: u32,
     /// The time of the block's first put on any node, rounded down to units of `CREATION_UNIT_US`.
     created: u32,
@@ -74,13 +74,13 @@ pub(crate) enum NvmeReplica {
     /// The block is waiting to be written, or is being written. Meanwhile it stays in the arena, unless the disk is far
     /// behind.
     Pending,
-    /// The block is durable, and its record begins at this sector.
+    /// The block is durable, and its record starts at this sector.
     Stored(u64),
     /// The record at this sector is on a drive that is out of service. It is neither reported nor in an eviction queue.
     Hidden(u64),
 }
 
-/// One of the tiers in which a store keeps blocks, the faster one first.
+/// A tier in which a store keeps blocks. The faster tier comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalTier {
     /// The arena in DRAM.
@@ -108,7 +108,7 @@ impl LocalTier {
     }
 }
 
-/// One version of a block: its id and the generation of its put.
+/// A block version: the block id and its put generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockVersion {
     pub(crate) id: BlockId,
@@ -182,14 +182,13 @@ impl IndexEntry {
         }
     }
 
-    /// Returns the position of the block in the eviction queues of its last tier, which is NVMe if the block is written
-    /// there.
+    /// Returns the block's eviction queue position in its last tier, which is NVMe if the block is written there.
     pub(crate) fn queue_position(&self) -> QueuePosition {
         QueuePosition::from_bits(self.queue_position)
     }
 
-    /// Returns the queue and the time that determine the rank of the block. The time is that of its last use, or that of
-    /// its demotion if the block was not used since.
+    /// Returns the queue and time that determine the block's eviction rank. The time is the last use, or the demotion time if
+    /// the block has not been used since.
     pub(crate) fn last_use(&self) -> QueuePosition {
         let position = self.queue_position().after_use(self.used_at);
         if position.queue == QueueKind::Demoted {
@@ -199,8 +198,8 @@ impl IndexEntry {
         QueuePosition { queued_at: self.used_at, ..position }
     }
 
-    /// Returns the eviction rank of the block for other nodes. It has an idle time and a remaining retention instead of
-    /// moments, because each store has its own clock.
+    /// Returns the block's eviction rank for other nodes. The rank holds an idle time and a remaining retention instead of
+    /// timestamps, because each store has its own clock.
     pub(crate) fn rank(&self, now_us: u64) -> BlockRank {
         let QueuePosition { queue, queued_at } = self.last_use();
         let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
@@ -218,7 +217,7 @@ impl IndexEntry {
         Duration::from_micros(now_us.saturating_sub(self.created_us()))
     }
 
-    /// Adopts the time of the first put of another copy, if that is earlier. Returns true if the entry has changed.
+    /// Adopts another replica's first-put time, if that is earlier. Returns true if the entry has changed.
     pub(crate) fn merge_creation(&mut self, created_us: u64) -> bool {
         let created = (created_us / CREATION_UNIT_US) as u32;
         // Each node rounds down. Without the margin of one unit, two copies would make each other older with each exchange.
@@ -278,7 +277,7 @@ impl IndexEntry {
         }
     }
 
-    /// The first sector of the block's durable record, also if its drive is out of service.
+    /// The first sector of the block's durable record, even if its drive is out of service.
     pub(crate) fn record_sector(&self) -> Option<u64> {
         match self.nvme() {
             NvmeReplica::Stored(sector) | NvmeReplica::Hidden(sector) => Some(sector),
@@ -356,7 +355,7 @@ impl IndexEntry {
         self.flags |= STREAMED;
     }
 
-    /// The retention, with its end rounded up to a tenth of a second.
+    /// The retention, with its expiry rounded up to a tenth of a second.
     pub(crate) fn retention(&self) -> BlockRetention {
         BlockRetention {
             priority: self.retention_priority(),
@@ -415,9 +414,9 @@ impl IndexEntry {
         }
     }
 
-    /// Updates whether the retention counts as expired in `tier`, and returns the resulting priority. The caller does
-    /// this before it inserts the block into the eviction queues of that tier. Each tier has its own mark, because the
-    /// queues of each tier notice an expiry at a different time.
+    /// Updates whether the retention counts as expired in `tier`, and returns the resulting priority. The caller does this
+    /// before it inserts the block into that tier's eviction queues. Each tier has its own mark, because each tier's queues
+    /// detect an expiry at a different time.
     ///
     /// A raised priority applies only in the store's `last_tier`, so that idle blocks cannot fill the memory above it.
     pub(crate) fn refresh_priority(
@@ -443,8 +442,8 @@ impl IndexEntry {
         }
     }
 
-    /// Advances the last use to `used_at`, unless it is later already. The end of a raised priority advances equally, so
-    /// that a use restarts its duration.
+    /// Advances the last use to `used_at`, unless it is already later. A raised priority's expiry advances by the same
+    /// amount, so that a use restarts its duration.
     pub(crate) fn advance_use(&mut self, used_at: Tick, now_us: u64) {
         if used_at <= self.used_at {
             return;
@@ -457,7 +456,8 @@ impl IndexEntry {
         self.used_at = used_at;
     }
 
-    /// Records a use by a request that began at `began_at`. Any use cancels a demotion, even if its request began earlier.
+    /// Records a use by a request that started at `began_at`. Any use cancels a demotion, even if its request started
+    /// earlier.
     pub(crate) fn record_use(&mut self, began_at: Tick, now_us: u64) {
         let position = self.queue_position();
         match position.queue {
@@ -467,19 +467,20 @@ impl IndexEntry {
     }
 }
 
-/// Converts the end of a retention to the `expires` of an entry, rounded up.
+/// Converts a retention expiry time to an entry's `expires` value, rounding up.
 fn pack_expiry(expires_at_us: Option<u64>) -> u32 {
     let Some(at_us) = expires_at_us else { return NEVER };
     let units = at_us.saturating_sub(Clock::OPENED_US).div_ceil(EXPIRY_UNIT_US);
     match u32::try_from(units) {
         // Zero would mean `NEVER`.
         Ok(units) => units.max(1),
-        // An end that is more than 13 years away counts as none.
+        // An expiry more than 13 years away counts as never.
         Err(_) => NEVER,
     }
 }
 
-/// Converts the `expires` of an entry to the end of its retention, in microseconds; `None` if it has no end.
+/// Converts an entry's `expires` value to the retention expiry time in microseconds, or `None` if the retention never
+/// expires.
 fn unpack_expiry(expires: u32) -> Option<u64> {
     if expires == NEVER {
         return None;

@@ -1,9 +1,8 @@
-//! A history of the blocks that left the store, with the reasons.
+//! The eviction history: which blocks left the store, and why.
 //!
-//! A block is recorded when its last replica is removed, so one that left the arena and is still on NVMe has
-//! no record. Each shard of the index has its own history, under the shard's lock and in memory of a fixed
-//! size. It works like a set-associative cache: the hash of a block selects a set, and the oldest record in
-//! the set is replaced.
+//! A block is recorded when its last replica is removed, so a block that left the arena but is still on NVMe has no record.
+//! Each index shard has its own fixed-size history, protected by the shard lock. The history works like a set-associative
+//! cache: the block hash selects a set, and the oldest record in the set is replaced.
 
 use std::fmt;
 
@@ -12,9 +11,9 @@ use hearth_proto::{AckLevel, Priority, Tier};
 use super::{IndexEntry, LocalTier, NvmeReplica, SHARDS};
 use crate::eviction::{EvictionGoal, is_worth_writing};
 
-/// Maximum number of records of all shards, 24 bytes each.
+/// Maximum number of records across all shards, 24 bytes each.
 const EVICTION_HISTORY_MAX: usize = 262_144;
-/// Number of records in each set of the set-associative table.
+/// Records per set in the set-associative table.
 const WAYS: usize = 8;
 /// Records of one shard.
 const ENTRIES: usize = EVICTION_HISTORY_MAX / SHARDS;
@@ -50,9 +49,9 @@ pub enum EvictionReason {
     QuotaExceeded(Priority),
     /// The configured size of the tier was reduced.
     CapacityReduced(Priority),
-    /// A longer block needed the space of this block and of its neighbours.
+    /// A longer block needed the space that this block and its neighbours occupied.
     LongerBlock(Priority),
-    /// Space was needed, and the retention of the block had ended.
+    /// Space was needed, and the block's retention had expired.
     RetentionExpired,
     /// The block reached the maximum age of its namespace.
     MaximumAge,
@@ -64,7 +63,7 @@ pub enum EvictionReason {
     ExtentFailed,
     /// It was moved to another node.
     Moved,
-    /// It was an additional copy of a popular block, and was no longer read.
+    /// The block was an extra copy of a popular block and was no longer being read.
     CopyUnused,
     /// A caller removed it.
     Removed,
@@ -176,8 +175,8 @@ pub(crate) struct EvictionHistory {
 }
 
 impl EvictionHistory {
-    /// Records the eviction of the block with this `hash`. The record replaces an earlier record of that block, or the
-    /// oldest record of its set if the set is full.
+    /// Records the eviction of the block with this `hash`. The record replaces that block's earlier record, or the oldest
+    /// record in its set if the set is full.
     pub(crate) fn record(&mut self, hash: u64, tier: Tier, reason: EvictionReason, at_ms: u64) {
         if self.entries.is_empty() {
             self.entries = vec![None; ENTRIES].into();
@@ -195,8 +194,8 @@ impl EvictionHistory {
     }
 }
 
-/// Chooses the position in `set` for a new record of the block with this `hash`. It prefers the position of that block's
-/// earlier record, then an empty position, and then the position of the oldest record.
+/// Chooses the position in `set` for a new record of the block with this `hash`. It prefers to replace that block's earlier
+/// record, then an empty position, then the oldest record.
 fn way_to_replace(set: &[Option<HistoryEntry>], hash: u64) -> usize {
     if let Some(way) = set.iter().position(|entry| entry.is_some_and(|entry| entry.hash == hash)) {
         return way;
@@ -205,8 +204,8 @@ fn way_to_replace(set: &[Option<HistoryEntry>], hash: u64) -> usize {
     (0..WAYS).min_by_key(|way| set[*way].map(|entry| entry.at_ms)).expect("a set has ways")
 }
 
-/// Returns the positions in the history at which the record for `hash` may be. High bits of the hash select them, because
-/// the lowest bits are equal for all blocks of a shard.
+/// Returns the history positions that can hold the record for `hash`. The high hash bits select them, because all blocks in a
+/// shard have the same low bits.
 fn set_of(hash: u64) -> std::ops::Range<usize> {
     let set = (hash >> 40) as usize % SETS;
     set * WAYS..(set + 1) * WAYS

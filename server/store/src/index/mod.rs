@@ -1,4 +1,4 @@
-//! The index in memory: all blocks of the store, in shards with a lock each.
+//! The in-memory index: all blocks in the store, sharded with one lock per shard.
 
 mod entry;
 mod eviction_history;
@@ -24,7 +24,7 @@ use crate::arena::{HostBlock, prefetch};
 use crate::error::PutError;
 use crate::eviction::EntryHandle;
 
-/// Number of shards of the index. There are many, so that each shard is small and takes little time to grow.
+/// Number of index shards. A high count keeps each shard small and quick to grow.
 pub(crate) const SHARDS: usize = 256;
 /// Entries that are allocated together. Each has one bit in a word of [`ChangedEvictionRanks`].
 const CHUNK_ENTRIES: usize = u64::BITS as usize;
@@ -43,7 +43,7 @@ pub(crate) enum LockMode {
     Try,
 }
 
-/// A handle consists of the shard's number and the number of the entry in the shard.
+/// A handle combines the shard number and the entry number within the shard.
 impl EntryHandle {
     const ENTRY_BITS: u32 = 24;
 
@@ -60,7 +60,7 @@ impl EntryHandle {
     }
 }
 
-/// All blocks of a store. The hash of a block's id selects its shard.
+/// All blocks in a store. The block id's hash selects the shard.
 pub(crate) struct Index {
     shards: Box<[Mutex<Shard>]>,
     seed: HashSeed,
@@ -92,7 +92,7 @@ fn fold_multiply(a: u64, b: u64) -> u64 {
 
 /// A read of a block from NVMe that is in flight.
 pub(crate) struct InFlightRead {
-    /// Closes when the read has ended, successfully or not.
+    /// Closes when the read has completed, successfully or not.
     pub(crate) ended: watch::Receiver<()>,
     /// True if other calls wait for the read.
     pub(crate) awaited: bool,
@@ -160,9 +160,9 @@ pub(crate) struct Shard {
     pub(crate) reads_in_flight: FxHashMap<BlockId, InFlightRead>,
     /// Calls that wait until a block is durable.
     pub(crate) waiters: FxHashMap<BlockId, Vec<oneshot::Sender<DurabilityResult>>>,
-    /// Number of gets that this shard has answered from the arena.
+    /// Number of gets that this shard has served from the arena.
     pub(crate) gets_host: u64,
-    /// The part of this shard in the use of each namespace. `nvme_bytes` stays zero, because the evictor counts them.
+    /// This shard's share of each namespace's usage. `nvme_bytes` stays zero, because the evictor counts those bytes.
     pub(crate) namespace_stats: FxHashMap<NamespaceId, NamespaceStats>,
     /// Ranks that the index on disk does not have yet.
     pub(crate) unsaved_ranks: ChangedEvictionRanks,
@@ -200,7 +200,7 @@ impl Index {
         self.seed.hash(&BlockId { namespace, key: BlockKey(key) })
     }
 
-    /// Locks the shard of an entry. With [`LockMode::Try`], returns `None` instead of waiting if the shard is locked.
+    /// Locks an entry's shard. With [`LockMode::Try`], returns `None` instead of waiting if the shard is locked.
     pub(crate) fn lock_shard_of(&self, handle: EntryHandle, mode: LockMode) -> Option<MutexGuard<'_, Shard>> {
         let shard = &self.shards[handle.shard()];
         match mode {
@@ -297,7 +297,7 @@ impl Shard {
         self.entry_of_version(version).filter(|entry| entry.nvme() == NvmeReplica::Pending)
     }
 
-    /// True if the block still has the given version, and its record on NVMe begins at `sector`.
+    /// True if the block still has the given version, and its NVMe record starts at `sector`.
     pub(crate) fn names_record(&self, version: &BlockVersion, sector: u64) -> bool {
         let Some(entry) = self.get(&version.id) else { return false };
         entry.generation() == version.generation && entry.nvme() == NvmeReplica::Stored(sector)
@@ -475,8 +475,8 @@ impl Shard {
         self.arena_entries[index as usize].take().map(|arena_entry| arena_entry.block)
     }
 
-    /// Asks the processor to load the reference counts and the first payload bytes of a block in the arena into its
-    /// cache. A get calls this early, so that the cache misses of the lease and of the first read overlap.
+    /// Prefetches an arena block's reference counts and first payload bytes into the CPU cache. A get calls this early, so
+    /// that the cache misses for the lease and the first read overlap.
     pub(crate) fn prefetch_host(&self, handle: EntryHandle) {
         let entry = self.entry(handle);
         if entry.is_in_arena() {

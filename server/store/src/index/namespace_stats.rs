@@ -1,10 +1,10 @@
-//! The use of a store by each namespace.
+//! Per-namespace store usage.
 //!
-//! Each shard of the index counts its own blocks under its own lock, so that gets share no counter.
+//! Each index shard counts its own blocks under its own lock, so that gets share no counter.
 
 use std::ops::AddAssign;
 
-/// The use of a store by one namespace. Sizes are payload bytes. Counters of events start at zero when the store opens.
+/// One namespace's store usage. Sizes are payload bytes. Event counters start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NamespaceStats {
     /// Size of the blocks in the arena.
@@ -19,13 +19,13 @@ pub struct NamespaceStats {
     pub put_blocks: u64,
     /// Size of those blocks.
     pub put_bytes: u64,
-    /// Blocks that have left the store for lack of space or for the namespace's quota. Moved blocks do not count.
+    /// Blocks evicted from the store to free space or to enforce the namespace quota. Moved blocks do not count.
     pub evicted_blocks: u64,
     /// Size of those blocks.
     pub evicted_bytes: u64,
-    /// Size of the blocks of other namespaces that have left the store to make space for this one, although they were used
-    /// in the last hour and not demoted. An eviction counts for the namespace of the latest new block, so simultaneous
-    /// writers divide the evictions by their rates.
+    /// Bytes evicted from other namespaces to make space for this one, counting only blocks that were used in the last hour
+    /// and not demoted. An eviction is attributed to the newest block's namespace, so concurrent writers share the evictions
+    /// in proportion to their write rates.
     pub displaced_bytes: u64,
 }
 

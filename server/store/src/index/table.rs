@@ -1,10 +1,10 @@
-//! A hash table from blocks to the numbers of their entries, with four bytes per bucket.
+//! A hash table from blocks to entry numbers, with four bytes per bucket.
 //!
-//! It uses open addressing with linear probing. A bucket holds the number of an entry and eight bits of its
-//! hash, so that a lookup rarely reads a wrong entry. The table has no keys: its caller compares them, and
-//! provides the hash of an entry when the table has to move it.
+//! The table uses open addressing with linear probing. A bucket holds an entry number and eight hash bits, so that a lookup
+//! rarely reads the wrong entry. The table stores no keys: the caller compares them, and provides an entry's hash when the
+//! table has to move the entry.
 
-/// Bits of a bucket for the number of the entry.
+/// Bucket bits that hold the entry number.
 const ENTRY_BITS: u32 = 24;
 /// The maximum number of entries in a table.
 pub(super) const ENTRIES_MAX: u32 = (1 << ENTRY_BITS) - 1;
@@ -39,8 +39,8 @@ impl Table {
         size_of_val(&*self.buckets)
     }
 
-    /// Returns the number of the entry with this `hash`, or `None` if there is none. The table has no keys, so it calls
-    /// `is_match` with the number of each candidate to compare the key.
+    /// Returns the entry number for this `hash`, or `None` if there is none. The table has no keys, so it calls `is_match`
+    /// with each candidate's number to compare the key.
     pub(super) fn find(&self, hash: u64, mut is_match: impl FnMut(u32) -> bool) -> Option<u32> {
         if self.buckets.is_empty() {
             return None;
@@ -59,11 +59,11 @@ impl Table {
         }
     }
 
-    /// Adds the number of an entry that is not in the table yet. `hash_of` returns the hash of any other entry, which the
-    /// table needs when it grows.
+    /// Adds an entry number that is not in the table yet. `hash_of` returns any other entry's hash, which the table needs
+    /// when it grows.
     pub(super) fn insert(&mut self, hash: u64, entry: u32, hash_of: impl Fn(u32) -> u64) {
         assert!(entry < ENTRIES_MAX, "a bucket has enough bits for every entry");
-        // At most four fifths of the buckets are used, so that the probe sequences of lookups stay short.
+        // At most four fifths of the buckets are used, so that probe sequences stay short.
         if (self.count + 1) * 5 > self.buckets.len() * 4 {
             self.grow(hash_of);
         }
@@ -71,8 +71,8 @@ impl Table {
         self.count += 1;
     }
 
-    /// Removes the number of an entry that is in the table. `hash_of` returns the hash of any other entry, which the
-    /// table needs to close the gap.
+    /// Removes an entry number that is in the table. `hash_of` returns any other entry's hash, which the table needs to close
+    /// the gap.
     pub(super) fn remove(&mut self, hash: u64, entry: u32, hash_of: impl Fn(u32) -> u64) {
         let wanted = tag(hash) | entry;
         let mut hole = self.home_bucket(hash);
@@ -117,8 +117,8 @@ impl Table {
         self.buckets[index] = tag(hash) | entry;
     }
 
-    /// Returns the bucket at which the search for `hash` begins. The upper half of the hash is scaled to the number of
-    /// buckets by a multiplication, because that number is not a power of two.
+    /// Returns the bucket at which probing for `hash` starts. The hash's upper half is scaled to the bucket count by
+    /// multiplication, because the count is not a power of two.
     fn home_bucket(&self, hash: u64) -> usize {
         (((hash >> 32) * self.buckets.len() as u64) >> 32) as usize
     }

@@ -1,9 +1,9 @@
-//! The names under which a damaged slab or index is kept, beside its replacement.
+//! File names for keeping a damaged slab or index beside its replacement.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Renames the damaged file or folder at `path`. Returns the new path, whose name ends with `unix_ms`.
+/// Renames the damaged file or directory at `path`. Returns the new path, whose name ends with `unix_ms`.
 pub(crate) fn set_aside(path: &Path, unix_ms: u64) -> io::Result<PathBuf> {
     let new_path = path.with_file_name(format!("{}{unix_ms}", name_prefix(path)));
     std::fs::rename(path, &new_path)?;

@@ -1,15 +1,15 @@
-//! Rules for the growth of slabs.
+//! Slab growth rules.
 //!
-//! A slab leaves free space on its file system for the index of the store and the Raft log, which are usually
-//! there too. Without space they accept no changes, and the node would lose more than the blocks of one
-//! extent. After a refusal, the slab keeps its size for a while.
+//! A slab leaves free space on its file system for the store index and the Raft log, which are usually on the same file
+//! system. Without free space they accept no changes, and the node would lose more than one extent's blocks. After growth is
+//! refused, the slab keeps its size for a while.
 
 use std::io;
 
 use super::device::{Device, FileSystemSpace};
 
-/// The slab leaves 1/N of its file system free for metadata, where N is this value. An index entry takes about 120
-/// bytes, so the reserve holds the index of a disk full of 16 KiB blocks.
+/// The slab leaves 1/N of its file system free for metadata, where N is this value. An index entry takes about 120 bytes, so
+/// the reserve holds the index for a disk full of 16 KiB blocks.
 const METADATA_RESERVE_DIVISOR: u64 = 128;
 /// Minimum free space that the slab leaves: for the longest write-ahead logs of both databases, for flushing
 /// them, and for a compaction.
@@ -77,7 +77,7 @@ pub(crate) fn lengthen(device: &dyn Device, len_bytes: u64, extent_bytes: u64) -
     Ok(())
 }
 
-/// Returns the bytes that slabs leave free on a file system of `total_bytes`, for the index and the Raft log. That is a
+/// Returns the bytes that slabs leave free on a file system with `total_bytes`, for the index and the Raft log. That is a
 /// quarter of a small file system, [`METADATA_RESERVE_BYTES`] of a medium one, and a fixed fraction of a large one.
 pub(crate) fn reserve_bytes(total_bytes: u64) -> u64 {
     let base_reserve_bytes = (total_bytes / 4).clamp(METADATA_RESERVE_BYTES_MIN, METADATA_RESERVE_BYTES);

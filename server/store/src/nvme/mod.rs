@@ -1,4 +1,4 @@
-//! The NVMe tier on disk: devices, formats, the volume of all slabs, and the index of the records.
+//! The NVMe tier's on-disk parts: devices, formats, the volume that spans all slabs, and the record index.
 
 pub(crate) mod damaged;
 pub(crate) mod device;

@@ -1,4 +1,4 @@
-//! Records in slots of the arena: the stored bytes, zeros, and the footer.
+//! Records in arena slots: the stored bytes, zero padding and the footer.
 
 use super::format::{FOOTER_BYTES, Footer};
 use crate::arena::SlotMut;

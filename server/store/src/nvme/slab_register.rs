@@ -1,9 +1,9 @@
-//! The register of the slabs that a store has used. By it, the store knows which slab belongs at a path that cannot be read,
-//! and an erasure knows the slabs that have left with their blocks.
+//! The register of slabs that a store has used. The store uses it to identify the slab that belongs at an unreadable path. An
+//! erasure uses it to find removed slabs that still held blocks.
 //!
-//! Each slab has a file in the directory `slabs`, which is named by the slab's number and contains its path. If a new slab
-//! takes over the number, the name gets a suffix. An operator deletes the file to declare that the blocks of a former slab
-//! are destroyed.
+//! Each slab has a file in the `slabs` directory. The file is named after the slab number and contains the slab's path. If a
+//! new slab reuses the number, the name gets a suffix. An operator deletes the file to declare that a former slab's blocks
+//! have been destroyed.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -28,7 +28,7 @@ pub(crate) struct SlabRegister {
 }
 
 impl SlabRegister {
-    /// Reads the register of the store in `store_dir`. A store of 0.1.0 has none.
+    /// Reads the slab register in `store_dir`. A 0.1.0 store has no register.
     pub(crate) fn read(store_dir: &Path) -> io::Result<Self> {
         let mut register = Self { store_dir: store_dir.into(), slabs: Vec::new() };
         if !register.dir().try_exists()? {

@@ -1,11 +1,11 @@
-//! All slabs of a store as one sequence of extents.
+//! The volume: all slabs in a store as one extent sequence.
 //!
-//! Each slab is a file or a raw device, and is divided into extents. In the volume, each slab has one range of extent
-//! numbers, which is as long as the slab may become. A slab is therefore contiguous however it has grown, and records may
-//! span any two of its adjacent extents. Each slab is a stripe: blocks are written to all slabs in turn.
+//! Each slab is a file or a raw device, divided into extents. In the volume, each slab has one extent number range, sized for
+//! the slab's maximum length. A slab is therefore contiguous however it has grown, and records may span any two adjacent
+//! extents in it. Each slab is a stripe: blocks are written to the slabs round-robin.
 //!
-//! The ranges depend on the configuration, so the index on disk has numbers of its own for the extents. These *index
-//! numbers* never change, so that slabs can be added, resized or missing without rewriting an entry.
+//! The ranges depend on the configuration, so the on-disk index numbers extents separately. These *index numbers* never
+//! change, so slabs can be added, resized or missing without rewriting any entry.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -32,7 +32,7 @@ pub(crate) struct VolumeSlab {
     pub(crate) is_online: bool,
 }
 
-/// The slabs of a store, and the places of its extents on them.
+/// A store's slabs and the extent locations on them.
 pub(crate) struct Volume {
     slabs: Vec<SlabState>,
     extent_bytes: u64,
@@ -297,8 +297,8 @@ impl IndexNumbers {
 }
 
 impl SlabState {
-    /// Derives the number of extents from the length of the slab, and gives it the numbers from `first_extent` on.
-    /// `listed` has the extents in the index on disk.
+    /// Derives the extent count from the slab length, and numbers the extents starting at `first_extent`. `listed` contains
+    /// the extents in the on-disk index.
     fn new(slab: &VolumeSlab, first_extent: u32, extent_bytes: u64, listed: &[ExtentEntry]) -> Self {
         let VolumeSlab { ref device, number, data_offset, extents_max, is_online } = *slab;
         let listed_count = listed.iter().filter(|entry| entry.location.slab == number).count() as u32;
@@ -336,7 +336,7 @@ impl SlabState {
         (u64::from(self.growth().extents) << 32) / u64::from(self.extents_max.max(1))
     }
 
-    /// Adds an extent to the end of the slab, and returns its number within the slab.
+    /// Appends an extent to the slab and returns its number within the slab.
     fn grow(&self, extent_bytes: u64) -> Result<u32, GrowthError> {
         let mut growth = self.growth();
         let local = growth.extents;
@@ -354,7 +354,7 @@ impl SlabState {
     }
 }
 
-/// The number of extents that exist on a slab. A block device has a fixed size, so at most `used_count` of its extents count.
+/// Counts the extents that exist on a slab. A block device has a fixed size, so at most `used_count` extents count.
 fn count_extents(device: &dyn Device, data_offset: u64, extent_bytes: u64, used_count: u32) -> u32 {
     let data_bytes = device.len_bytes().saturating_sub(data_offset);
     let extents = u32::try_from(data_bytes / extent_bytes).unwrap_or(u32::MAX);

@@ -31,12 +31,12 @@ pub struct BitFlips {
 }
 
 impl BitFlips {
-    /// The number of all flips.
+    /// The total number of flips.
     pub fn total(&self) -> u64 {
         self.payload + self.padding + self.footer + self.meaningless
     }
 
-    /// Adds the counters of another run.
+    /// Adds another run's counters.
     pub fn add(&mut self, other: &Self) {
         self.payload += other.payload;
         self.padding += other.padding;
@@ -95,7 +95,7 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, total: u64) -> Result<(),
         disk_index.blocks.clone_from(&blocks);
         disk_index.extents.clone_from(&extents);
         drop(disk_index);
-        // The steps of all rounds would otherwise count against the limit of one run.
+        // Steps from all rounds would otherwise count against the per-run limit.
         world.oracle.step = 1;
     }
     Ok(())
@@ -149,7 +149,7 @@ enum FlippedRegion {
     Footer,
 }
 
-/// Flips one random bit in the record of `entry` on the disk, and returns the region of the record that contains the bit.
+/// Flips one random bit in the on-disk record for `entry`, and returns the record region that contains the bit.
 fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
         world.medium.disk_index.lock().location_of(entry).expect("the store was closed without a crash");

@@ -17,10 +17,10 @@ const CRASHES_PER_BOUNDARY_MAX: u64 = 128;
 /// Number of effects that a crash can have on one write: it is kept, lost, or torn in one of two ways.
 const EFFECTS: u64 = 4;
 
-/// What was tested.
+/// The crash scenarios that were tested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CrashCoverage {
-    /// Ends of writes and syncs, and both results of commits.
+    /// Write and sync completions, and both commit outcomes.
     pub boundaries: u64,
     /// Histories that crashed.
     pub crashes: u64,
@@ -29,7 +29,7 @@ pub struct CrashCoverage {
 }
 
 impl CrashCoverage {
-    /// Adds the counters of another history.
+    /// Adds another history's counters.
     pub fn add(&mut self, other: &Self) {
         self.boundaries += other.boundaries;
         self.crashes += other.crashes;
@@ -40,7 +40,7 @@ impl CrashCoverage {
 /// Where a history crashes.
 #[derive(Clone, Copy, Debug)]
 enum Boundary {
-    /// After this number of operations has ended.
+    /// After this number of operations has completed.
     Completions(u64),
     /// During a commit.
     Commit(PowerFailure),
@@ -56,7 +56,7 @@ impl Boundary {
     }
 }
 
-/// One of the numbered ways in which a crash can treat the volatile writes and lengths of the disks.
+/// A numbered combination of crash effects on the volatile writes and disk lengths.
 #[derive(Clone, Copy)]
 struct CrashCombination(u64);
 
@@ -87,9 +87,9 @@ impl CrashCombination {
     }
 }
 
-/// Runs the history of `seed` again and again, and crashes it at each boundary: after each operation of a device, and
-/// during each commit. At each boundary it tries the combinations of kept, lost and torn writes up to a limit, and verifies
-/// the reopened store.
+/// Replays the history for `seed` repeatedly and crashes it at each boundary: after each device operation, and during each
+/// commit. At each boundary it tries the combinations of kept, lost and torn writes up to a limit, and verifies the reopened
+/// store.
 ///
 /// # Errors
 /// [`Violation`], whose detail contains the boundary.
@@ -133,7 +133,7 @@ fn find_boundaries(seed: u64) -> Result<Vec<Boundary>, Box<Violation>> {
     Ok(boundaries)
 }
 
-/// Runs the history of `seed` up to `boundary`, crashes it with the effects of `combination`, and verifies the reopened
+/// Runs the history for `seed` up to `boundary`, crashes it with the effects in `combination`, and verifies the reopened
 /// store. Returns the number of writes that were volatile at the crash.
 fn crash_at(seed: u64, boundary: Boundary, combination: CrashCombination) -> Result<u64, Box<Violation>> {
     let mut volatile_writes = 0;

@@ -1,12 +1,11 @@
 //! A deterministic simulation of the whole store: simulated disks, index and clock, all in one thread.
 //!
-//! A seed decides what happens next in `world`: a call is polled, a device ends an operation, a commit ends,
-//! time passes, a caller gives up, the power fails. Equal seeds have equal histories. `disk` decides for
-//! every 512 bytes what a crash keeps, loses or tears. `oracle` checks every result, delta and restart
-//! against all earlier puts.
+//! A seed decides what happens next in `world`: a call is polled, a device operation completes, a commit completes, time
+//! passes, a caller gives up, the power fails. The same seed always produces the same history. `disk` decides for every 512
+//! bytes what a crash keeps, loses or tears. `oracle` checks every result, delta and restart against all earlier puts.
 //!
-//! The simulation is used by tests and by `hearth-chaos`; no part of the store depends on it. It needs the feature
-//! `sim`, which product builds do not enable.
+//! The simulation is used by tests and by `hearth-chaos`; no part of the store depends on it. It needs the `sim` feature,
+//! which production builds do not enable.
 
 mod bit_flips;
 mod disk;

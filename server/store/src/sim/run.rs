@@ -1,4 +1,4 @@
-//! Runs one seed: several runs of a store, and their result.
+//! Runs one seed, which consists of several store runs, and reports the result.
 
 use std::any::Any;
 use std::fmt;
@@ -9,7 +9,7 @@ use super::oracle::history::{BrokenInvariant, violated};
 use super::rng::Rng;
 use super::world::{SimulationOptions, StepOutcome, World};
 
-/// Counts of the events in one simulation run, which show what the run exercised.
+/// Event counts for one simulation run, which show what the run exercised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimulationCounters {
     /// Steps of the simulation.
@@ -65,7 +65,7 @@ impl fmt::Display for Violation {
 impl std::error::Error for Violation {}
 
 impl SimulationCounters {
-    /// Adds the counters of another simulation.
+    /// Adds another simulation's counters.
     pub fn add(&mut self, other: &Self) {
         self.steps += other.steps;
         self.events += other.events;
@@ -78,8 +78,8 @@ impl SimulationCounters {
     }
 }
 
-/// Runs the history of one seed: opens a store one to five times, makes random calls under faults until a crash or a close,
-/// and verifies at the end what is left.
+/// Runs one seed's history: opens a store one to five times, makes random calls under faults until a crash or a close, and
+/// finally verifies what remains.
 ///
 /// # Errors
 /// [`Violation`], which contains the seed. The same run can be repeated with a log of every event.
@@ -127,12 +127,12 @@ enum PlannedCrash {
     Never,
     /// After this step of the simulation.
     AtStep(u64),
-    /// After the devices have ended this number of operations.
+    /// After the devices have completed this many operations.
     AtCompletion(u64),
 }
 
 impl PlannedCrash {
-    /// Draws when the power fails, counted from the present step or from the operations that have ended until now.
+    /// Draws the power failure point, counted from the current step or from the operations completed so far.
     fn choose(world: &World, plan_rng: &mut Rng) -> Self {
         match plan_rng.below(5) {
             0 => Self::Never,

@@ -1,4 +1,4 @@
-//! The events of a simulation in order: a running hash, and optionally a readable log.
+//! The simulation's ordered event trace: a running hash, and optionally a readable log.
 
 /// The events of a run. Equal digests mean equal runs.
 pub(crate) struct Trace {

@@ -1,4 +1,4 @@
-//! Configuration of a store.
+//! Store configuration.
 
 use std::path::PathBuf;
 
@@ -12,10 +12,10 @@ use crate::nvme::format::codec::Compression;
 
 /// Largest extent. A tier loses a whole extent after an I/O error.
 const EXTENT_BYTES_MAX: usize = 1 << 30;
-/// Maximum number of slabs of one store.
+/// Maximum slabs per store.
 pub(super) const SLABS_MAX: usize = 64;
 
-/// Configuration of one store.
+/// A store's configuration.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// Size of the arena in bytes, rounded down to whole extents; at least one extent.
@@ -25,17 +25,17 @@ pub struct StoreConfig {
     /// Unit in which the tiers grow and shrink, and are taken out of service after an I/O error; a multiple of 4 KiB. It is
     /// fixed when the NVMe tier is created. A payload must fit into one extent together with its footer.
     pub extent_bytes: usize,
-    /// The NUMA nodes among which the arena is divided, usually from [`NumaNode::detect`]. The threads of a slab run on the
-    /// node of its device. If empty, the system places memory and threads.
+    /// The NUMA nodes among which the arena is divided, usually from [`NumaNode::detect`]. A slab's threads run on its
+    /// device's node. If empty, the system places memory and threads.
     pub numa_nodes: Vec<NumaNode>,
     /// Whether all pages of the arena are allocated at the start. Otherwise the first put to each page allocates it.
     pub is_arena_prefaulted: bool,
 }
 
-/// Configuration of the NVMe tier.
+/// The NVMe tier's configuration.
 #[derive(Clone, Debug)]
 pub struct NvmeConfig {
-    /// Folder of the index; created if it is missing.
+    /// The index directory, which is created if it is missing.
     pub dir: PathBuf,
     /// The files and raw devices that hold blocks; at least one. Blocks are striped over them, several MiB at a
     /// time.
@@ -64,10 +64,10 @@ pub struct SlabConfig {
 }
 
 impl NvmeConfig {
-    /// Name of the slab file in the folder of the index.
+    /// The slab file name in the index directory.
     const SLAB_FILE: &str = "blocks.slab";
 
-    /// One slab file of up to `capacity_bytes`, in the folder of the index.
+    /// One slab file of up to `capacity_bytes`, in the index directory.
     pub fn one_file(dir: impl Into<PathBuf>, capacity_bytes: u64) -> Self {
         let dir = dir.into();
         let slabs = vec![SlabConfig { path: dir.join(Self::SLAB_FILE), capacity_bytes }];
@@ -83,7 +83,7 @@ impl NvmeConfig {
 }
 
 impl StoreConfig {
-    /// An arena of `arena_bytes` without an NVMe tier, with extents of the default size.
+    /// An arena of `arena_bytes` without an NVMe tier, with the default extent size.
     pub fn in_memory(arena_bytes: u64) -> Self {
         Self {
             arena_bytes,

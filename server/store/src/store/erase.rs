@@ -1,7 +1,7 @@
 //! Erasure: removes selected blocks, and overwrites the old bytes in all space that holds no block.
 //!
-//! Erasing only the records of the removed blocks would not do. Evicted blocks of the same tenant stay readable in free
-//! space until it is reused, and the store no longer knows where.
+//! Erasing only the removed blocks' records is not enough. The same tenant's evicted blocks stay readable in free space until
+//! it is reused, and the store no longer knows where they are.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,7 +37,7 @@ const VERIFY_STEP: Duration = Duration::from_millis(5);
 /// Timeout of the read that verifies a record. The read has the lowest urgency, and the caller repeats it.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why an erasure is not complete. The caller repeats the call.
+/// Why an erasure is incomplete. The caller retries the call.
 #[derive(Debug, thiserror::Error)]
 pub enum EraseError {
     /// The index on disk has not recorded the removal, so the blocks may be back after a restart.
@@ -52,7 +52,7 @@ pub enum EraseError {
     /// A drive has refused to erase.
     #[error("{0} cannot be erased: {1}; replace it, and destroy it")]
     Io(PathBuf, #[source] io::Error),
-    /// The store was opened without its disk tier, whose folder this is.
+    /// The store was opened without its disk tier. The field is that tier's directory.
     #[error(
         "the disk tier in {0} is switched off; restart with it, or overwrite its slabs and delete that directory"
     )]
@@ -77,7 +77,7 @@ impl Classified for EraseError {
     }
 }
 
-/// The space of one tier that may still hold the bytes of blocks that were removed or evicted.
+/// The space in one tier that may still hold bytes from removed or evicted blocks.
 pub struct Scrub {
     store: Store,
     tier: Tier,
@@ -93,8 +93,8 @@ pub struct Scrub {
 type UnerasedSectors = BTreeMap<u32, Vec<Range<u64>>>;
 
 impl Store {
-    /// Removes the selected blocks from all tiers, also pinned ones. Their space is free when this returns, and the removal
-    /// is durable. Blocks the caller, which must not be a thread of an async runtime.
+    /// Removes the selected blocks from all tiers, including pinned blocks. Their space is free when this returns, and the
+    /// removal is durable. Blocks the caller, which must not be an async runtime thread.
     ///
     /// # Errors
     /// [`EraseError::Index`] or [`EraseError::Closed`]. Gets no longer find the blocks in either case.
@@ -112,12 +112,12 @@ impl Store {
         core.await_deletions()
     }
 
-    /// Removes the blocks that have reached the age given for their namespace, as [`Store::remove_all`] does. The age of a
-    /// block counts from its first put on any node. The call also records the time on disk, so that no block is younger
-    /// after a restart than it is now, whatever the wall clock does.
+    /// Removes the blocks that have reached the age given for their namespace, as [`Store::remove_all`] does. A block's age
+    /// counts from its first put on any node. The call also records the time on disk, so that no block is younger after a
+    /// restart than it is now, even if the wall clock jumps.
     ///
     /// # Errors
-    /// The errors of [`Store::remove_all`].
+    /// See [`Store::remove_all`].
     pub fn remove_older_than(&self, ages: &BTreeMap<NamespaceId, Duration>) -> Result<(), EraseError> {
         let core = self.core();
         let now_us = core.clock.now_us();
@@ -137,11 +137,11 @@ impl Store {
         core.await_deletions()
     }
 
-    /// Reads the records of a previous run that were not verified yet, and frees those that are not intact. `shard` must
-    /// be below [`Store::SHARDS`]. The call pauses for half of its time, so [`Store::drive_count`] calls may run at once.
+    /// Reads a previous run's unverified records, and frees those that are not intact. `shard` must be below
+    /// [`Store::SHARDS`]. The call pauses for half the time, so [`Store::drive_count`] calls may run concurrently.
     ///
-    /// After a crash, the index may name a record that another block has overwritten in part or in full. A scrub skips
-    /// the records of stored blocks, so it is complete only if it was extended after this call for all shards.
+    /// After a crash, the index may name a record that another block has overwritten in part or in full. A scrub skips stored
+    /// blocks' records, so it is complete only if it was extended after this call for all shards.
     ///
     /// # Errors
     /// [`GetError`]. A repeated call continues with the remaining records.
@@ -176,7 +176,7 @@ impl Store {
         self.inner.drives.len()
     }
 
-    /// Prepares the erasure of all blocks that have left a tier until now. Nothing is erased until [`Scrub::run`].
+    /// Prepares to erase all blocks that have left a tier so far. Nothing is erased until [`Scrub::run`].
     pub fn begin_scrub(&self, tier: Tier) -> Scrub {
         let part_count = if tier == Tier::Host { 1 } else { self.drive_count() };
         let unerased = vec![UnerasedSectors::new(); part_count];
@@ -190,7 +190,7 @@ impl Store {
     /// Blocks the caller.
     ///
     /// # Errors
-    /// [`EraseError`] for one of the extents that are left. The others are returned.
+    /// [`EraseError`] for one extent that could not be returned. The extents that did not fail are returned.
     pub fn return_withdrawn_space(&self) -> Result<(), EraseError> {
         let Some(nvme) = &self.core().nvme else { return Ok(()) };
         let mut result = Ok(());
@@ -206,14 +206,14 @@ impl Store {
         result
     }
 
-    /// The zeros that the store has written to its drives since it opened, in bytes.
+    /// The number of zero bytes that the store has written to its drives since it opened.
     pub fn zeroed_bytes(&self) -> u64 {
         self.written_bytes(WriteCause::Erasures)
     }
 }
 
 impl Scrub {
-    /// Adds the blocks that were removed or evicted since the scrub began or was last extended.
+    /// Adds the blocks that were removed or evicted since the scrub started or was last extended.
     pub fn extend(&mut self) {
         let core = self.store.core();
         if self.tier == Tier::Host {
@@ -231,12 +231,12 @@ impl Scrub {
         }
     }
 
-    /// Erases the space that earlier calls have not erased yet, on all drives at once, while the store keeps serving.
-    /// Blocks the caller. `left_bytes` follows the space on the drives that is left, which is the most that the scrub
-    /// still writes. A scrub of the arena does not change it.
+    /// Erases the space that earlier calls have not erased yet, on all drives concurrently, while the store keeps serving.
+    /// Blocks the caller. `left_bytes` tracks the drive space still to be erased, which is an upper bound on the scrub's
+    /// remaining writes. An arena scrub does not change it.
     ///
     /// # Errors
-    /// [`EraseError`] for the part that is still left. Everything else is erased, and the next call continues.
+    /// [`EraseError`] for the part that remains. Everything else is erased, and the next call resumes there.
     pub fn run(&mut self, left_bytes: &AtomicU64) -> Result<(), EraseError> {
         let store = self.store.clone();
         let core = &**store.core();
@@ -295,7 +295,7 @@ impl DriveEraser<'_> {
     /// Erases the free sectors in `unerased` durably, and the damaged slab files that were set aside. Afterwards
     /// `unerased` has the sectors that are left. `on_erased` receives each finished extent.
     fn scrub(&self, unerased: &mut UnerasedSectors, on_erased: impl Fn(u32)) -> Result<(), EraseError> {
-        // A drive that is out of service may have blocks even if the store knows none of its extents.
+        // An out-of-service drive may hold blocks even if the store has no extents recorded for it.
         self.drive.slab()?;
         let mut left = unerased.clone();
         let mut result = Ok(());
@@ -365,7 +365,7 @@ impl Core {
         reason: EvictionReason,
         may_remove: impl FnOnce(&IndexEntry) -> bool,
     ) {
-        // The removal queues the deletion of a durable replica, but not that of a pending one.
+        // The removal queues a deletion for a durable replica, but not for a pending one.
         if let Some(removed) = self.remove_from_tiers(id, reason, may_remove)
             && removed.nvme == NvmeReplica::Pending
             && let Some(nvme) = &self.nvme
@@ -384,8 +384,8 @@ impl Core {
     }
 }
 
-/// Erases the buffers of the encoder, and the free sectors in `unerased` of the arena. Afterwards `unerased` has the sectors
-/// that were in use.
+/// Erases the encoder buffers and the free arena sectors in `unerased`. Afterwards `unerased` holds the sectors that were in
+/// use.
 fn scrub_memory(core: &Core, unerased: &mut UnerasedSectors) -> Result<(), EraseError> {
     if let Some(nvme) = &core.nvme {
         nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
@@ -491,7 +491,7 @@ fn erase_file(core: &Core, file: &SlabFile) -> io::Result<()> {
     file.sync()
 }
 
-/// Runs an operation on the file of a drive. Fails if the drive is out of service.
+/// Runs an operation on a drive's file. Fails if the drive is out of service.
 fn with_file(drive: &Drive, operation: impl FnOnce(&SlabFile) -> io::Result<()>) -> Result<(), EraseError> {
     let slab = drive.slab()?;
     operation(&slab.file).map_err(|error| EraseError::Io(drive.path.to_path_buf(), error))

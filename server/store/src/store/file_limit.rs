@@ -1,4 +1,4 @@
-//! The division of a slab into several files where its file system limits their size, as ext4 does at 16 TiB.
+//! Splits a slab into several files if its file system limits file size, as ext4 does at 16 TiB.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,8 +15,9 @@ const EXTENT: u64 = EXTENT_BYTES as u64;
 const EXT4_FILE_LIMIT_BYTES: u64 = 16 << 40;
 
 impl SlabConfig {
-    /// Returns slabs with the capacity of this one, each of which its file system can hold. The first has this path, and the
-    /// others add `.2`, `.3` and so on to it. `store_dir` has the index. The call changes nothing, and blocks the thread.
+    /// Splits this slab into slabs with the same total capacity, each within the file system's file size limit. The first
+    /// keeps this path, and the others append `.2`, `.3` and so on. `store_dir` is the index directory. The call changes
+    /// nothing and blocks the thread.
     pub fn split_to_fit(&self, store_dir: &Path) -> Vec<Self> {
         // The store would forget the further files of a file system that is not mounted yet.
         let had_further_file =

@@ -1,7 +1,8 @@
-//! Gets: a block in the arena is leased at once, and concurrent gets of a block on NVMe share one read.
+//! The get path: a block in the arena is leased immediately, and concurrent gets for a block on NVMe share one read.
 //!
-//! A block that is read from NVMe is either promoted, so that it stays in the arena, or streamed: its slot becomes free
-//! with the lease, and the next read takes it. So a long read neither evicts blocks for its whole length nor queues deltas.
+//! A block that is read from NVMe is either promoted or streamed. A promoted block stays in the arena. A streamed block's
+//! slot is freed when the lease is dropped, and the next read reuses it. A long read therefore neither evicts blocks for its
+//! whole length nor queues deltas.
 
 use std::io;
 use std::sync::Arc;
@@ -65,7 +66,7 @@ enum LookupResult {
 pub(crate) enum SingleFlight {
     /// No read is in flight: the caller starts it.
     Leader(StoredRecord, watch::Sender<()>),
-    /// A read is in flight: when it has ended, the caller looks the block up again.
+    /// A read is in flight. When it completes, the caller looks the block up again.
     Follower(watch::Receiver<()>),
 }
 
@@ -185,20 +186,20 @@ pub(crate) async fn verify_recovered(core: &Core, id: &BlockId, deadline: Instan
     }
 }
 
-/// Waits until the read of another call has ended, successfully or not.
+/// Waits until another call's read completes, successfully or not.
 pub(crate) async fn wait_for_read(
     core: &Core,
     mut reading: watch::Receiver<()>,
     deadline: Instant,
 ) -> Result<(), GetError> {
-    // The channel never carries a value: it closes when the read has ended.
+    // The channel never carries a value: it closes when the read completes.
     match core.clock.timeout_at(deadline, reading.changed()).await {
         Ok(_closed) => Ok(()),
         Err(_elapsed) => Err(GetError::Deadline),
     }
 }
 
-/// Ends a single-flight read when it is dropped. Calls that wait for the read then look the block up again.
+/// Finishes a single-flight read on drop. Calls that wait for the read then look the block up again.
 pub(crate) struct ReadGuard<'a> {
     core: &'a Core,
     id: &'a BlockId,
@@ -217,8 +218,8 @@ impl Drop for ReadGuard<'_> {
     }
 }
 
-/// Records a use of a block, and leases the block if it is in the arena. Otherwise registers the caller for the block's
-/// read from NVMe. `has_waited_for_read` is true if the caller has already waited for another call's read of this block.
+/// Records a block use, and leases the block if it is in the arena. Otherwise registers the caller for the block's read from
+/// NVMe. `has_waited_for_read` is true if the caller has already waited for another call's read of this block.
 fn look_up(
     core: &Core,
     id: &BlockId,
@@ -253,9 +254,9 @@ fn look_up(
     }
 }
 
-/// Decides whether a block that a get reads from NVMe stays in the arena. Blocks within the first extent's worth of bytes
-/// of their chain always stay, because the start of a chain is small and often shared. A later block stays on its second
-/// read, if the first read was so recent that the arena would still hold the block.
+/// Decides whether a block that a get reads from NVMe stays in the arena. Blocks in the first extent-sized part of their
+/// chain always stay, because a chain's start is small and often shared. A later block stays on its second read, if the first
+/// read was recent enough that the arena would still hold the block.
 fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
     let preceding_bytes = u64::from(entry.depth()) * u64::from(entry.payload_len());
     let is_start = core.nvme.as_ref().is_some_and(|nvme| preceding_bytes < nvme.volume.extent_bytes());
@@ -274,9 +275,9 @@ fn start_or_join_verification(core: &Core, id: &BlockId) -> Option<SingleFlight>
     start_or_join_read(&mut shard, id, Urgency::default())
 }
 
-/// Registers the caller for the read of a block from NVMe, so that concurrent calls share one read. No I/O starts here.
-/// The first caller becomes the leader, which must create a [`ReadGuard`] and read the record. Later callers become
-/// followers, and raise the urgency of the read to their own. Returns `None` if the block has no record on NVMe.
+/// Registers the caller for a block's NVMe read, so that concurrent calls share one read. No I/O starts here. The first
+/// caller becomes the leader, which must create a [`ReadGuard`] and read the record. Later callers become followers, and
+/// raise the read's urgency to their own. Returns `None` if the block has no record on NVMe.
 pub(crate) fn start_or_join_read(shard: &mut Shard, id: &BlockId, urgency: Urgency) -> Option<SingleFlight> {
     let entry = shard.get(id)?;
     let NvmeReplica::Stored(sector) = entry.nvme() else { return None };
@@ -348,7 +349,7 @@ pub(crate) async fn read_record(
     }
 }
 
-/// Returns the highest urgency of the calls that have joined the read of a record so far.
+/// Returns the highest urgency among the calls that have joined a record's read so far.
 fn urgency_of(core: &Core, record: &StoredRecord) -> Urgency {
     let id = &record.version.id;
     match core.index.shard(id).reads_in_flight.get(id) {

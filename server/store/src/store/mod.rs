@@ -1,4 +1,4 @@
-//! The public API of a store. Each method delegates to the module that owns the mechanism.
+//! The store's public API. Each method delegates to the module that owns the mechanism.
 
 mod config;
 mod erase;
@@ -46,8 +46,8 @@ use crate::tiers::{Core, RemoteReplicas};
 /// Interval of log messages about the blocks that are left to write when a store closes. They show an operator that a long
 /// shutdown makes progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for the writes that the devices have begun when a store gives up the others. A slow device needs some seconds for
-/// the bytes in flight, and one that hangs must not block the shutdown.
+/// Timeout for in-flight writes after the store has abandoned its queued writes. A slow device needs a few seconds for the
+/// bytes in flight, and a hung device must not block shutdown.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One node's block store. Clones are handles to the same store.
@@ -59,7 +59,7 @@ pub struct Store {
     inner: Arc<Inner>,
 }
 
-/// The tiers of this store that hold a block.
+/// The tiers in this store that hold a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tiers {
     /// Readable from the arena.
@@ -76,19 +76,20 @@ impl Tiers {
 }
 
 impl Store {
-    /// Opens a store, or creates it if its folder is empty, and loads the index into memory.
+    /// Opens a store, or creates it if its directory is empty, and loads the index into memory.
     ///
     /// Blocks the caller. Recovered blocks are in [`Store::inventory`], not in the deltas.
     ///
     /// # Errors
-    /// [`OpenError`]. A refused open changes nothing on disk. A dead or absent drive is no error: see [`Store::drive_faults`].
+    /// [`OpenError`]. A failed open changes nothing on disk. A dead or absent drive is not an error: see
+    /// [`Store::drive_faults`].
     pub fn open(config: StoreConfig) -> Result<(Self, RecoveryReport), OpenError> {
         let OpenedStore { core, threads, report } = recovery::open::open(&config, None)?;
         Ok((Self::new(core, threads), report))
     }
 
-    /// Checks that this build reads the formats of an NVMe tier. Changes no file and takes no lock. Every other problem
-    /// is left to [`Self::open`].
+    /// Checks that this build can read an NVMe tier's formats. Changes no file and takes no lock. Every other problem is left
+    /// to [`Self::open`].
     ///
     /// # Errors
     /// [`OpenError::NewerFormat`], [`OpenError::EarlierFormat`] or [`OpenError::EarlierBuild`].
@@ -96,7 +97,7 @@ impl Store {
         recovery::open::check_formats(nvme)
     }
 
-    /// Opens a store in memory whose random decisions follow from `seed`, for simulations. It has `blocks` sectors.
+    /// Opens an in-memory store whose random decisions are derived from `seed`, for simulations. It has `blocks` sectors.
     ///
     /// # Errors
     /// [`OpenError`] if the memory cannot be mapped, or if it exceeds the largest extent.
@@ -110,7 +111,7 @@ impl Store {
         Ok(Self::new(Arc::new(core), None))
     }
 
-    /// Waits until each earlier put is durable on NVMe or its write was given up. Held snapshots and blocks that wait for
+    /// Waits until each earlier put is durable on NVMe or its write was abandoned. Held snapshots and blocks that wait for
     /// the write budget stay in memory.
     ///
     /// *Cancel safe*.
@@ -120,17 +121,17 @@ impl Store {
         }
     }
 
-    /// Refuses further calls, writes earlier puts to NVMe, and stops the threads. The folder can then be
-    /// opened again. Leases stay valid.
+    /// Refuses further calls, writes earlier puts to NVMe, and stops the threads. The directory can then be opened again.
+    /// Leases stay valid.
     ///
     /// *Cancel safe*: the store closes even if the caller stops waiting.
     pub async fn close(&self) {
         self.inner.close().await;
     }
 
-    /// Closes the store like [`Store::close`], but writes the most valuable blocks first, and gives up the writes that
-    /// have not begun by `deadline`. Blocks that were acknowledged as durable are on NVMe already. The writes in flight
-    /// get ten more seconds; after that, the call returns even if the store is not closed.
+    /// Closes the store like [`Store::close`], but writes the most valuable blocks first, and abandons writes that have not
+    /// started by `deadline`. Blocks that were acknowledged as durable are already on NVMe. In-flight writes get ten more
+    /// seconds; after that, the call returns even if the store is not closed.
     ///
     /// *Cancel safe*: the store closes even if the caller stops waiting.
     pub async fn close_by(&self, deadline: Instant) {
@@ -174,28 +175,27 @@ impl Store {
         get::get_host(self.core(), id)
     }
 
-    /// Leases a block, and reads it from NVMe into the arena if necessary. Concurrent gets of one block share one read. A
-    /// block that was read stays in the arena after the lease only if it is near the start of its chain, was also read
-    /// recently, or was awaited by another get.
+    /// Leases a block, and reads it from NVMe into the arena if necessary. Concurrent gets for one block share one read. A
+    /// block that was read stays in the arena after the lease only if it is near its chain's start, was also read recently,
+    /// or was awaited by another get.
     ///
     /// # Errors
     /// [`GetError::Deadline`] if the block is stored but could not be read in time, [`GetError::Closed`]. A
     /// damaged or unreadable record is a miss with its reason, and its index entry is removed.
     ///
-    /// *Cancel safe*: the disk thread completes a read in flight, and other calls that waited for it start
-    /// their own.
+    /// *Cancel safe*: the disk thread completes an in-flight read, and other calls that waited for it start their own.
     pub async fn get(&self, id: &BlockId, deadline: Instant) -> Result<GetOutcome, GetError> {
         self.get_with(id, Urgency::default(), None, deadline).await
     }
 
-    /// Like [`Store::get`], with an urgency that orders the reads of NVMe. All blocks that are read or put with one
-    /// `request` count as used at its start, so that the end of a chain is evicted first.
+    /// Like [`Store::get`], with an urgency that orders NVMe reads. All blocks that are read or put with one `request` count
+    /// as used at the request's start time, so that a chain's tail is evicted first.
     ///
-    /// A read that several calls share has the highest urgency of those that joined before it was queued at
-    /// the device. Later calls do not change its place in that queue.
+    /// A read that several calls share has the highest urgency among the calls that joined before it was queued at the
+    /// device. Later calls do not change its place in that queue.
     ///
     /// # Errors
-    /// The errors of [`Store::get`].
+    /// See [`Store::get`].
     ///
     /// *Cancel safe*, as [`Store::get`] is.
     pub async fn get_with(
@@ -211,7 +211,7 @@ impl Store {
     /// Like [`Store::get_with`] with the lowest urgency, but the block always stays in the arena.
     ///
     /// # Errors
-    /// The errors of [`Store::get`].
+    /// See [`Store::get`].
     ///
     /// *Cancel safe*, as [`Store::get`] is.
     pub async fn prefetch(
@@ -232,14 +232,14 @@ impl Store {
         }
     }
 
-    /// Like [`Store::contains`], but without NVMe while [`Store::is_disk_hung`].
+    /// Like [`Store::contains`], but excludes NVMe while [`Store::is_disk_hung`] is true.
     pub fn readable_tiers(&self, id: &BlockId) -> Tiers {
         let tiers = self.contains(id);
         Tiers { nvme: tiers.nvme && !self.is_disk_hung(), ..tiers }
     }
 
     /// True if no drive completes its transfers. Such drives stay in service and keep their blocks, because the cause is
-    /// usually elsewhere and ends, like the outage of a file server.
+    /// usually external and temporary, such as a file server outage.
     pub fn is_disk_hung(&self) -> bool {
         let mut has_hung_drive = false;
         for drive in &self.inner.drives {
@@ -252,7 +252,7 @@ impl Store {
         has_hung_drive
     }
 
-    /// Length of a block's payload in bytes; `None` if no tier holds it. Does not count as a use.
+    /// A block's payload length in bytes, or `None` if no tier holds the block. Does not count as a use.
     pub fn payload_len(&self, id: &BlockId) -> Option<u32> {
         let shard = self.core().index.shard(id);
         shard.get(id).filter(|entry| entry.is_readable()).map(|entry| entry.payload_len())
@@ -273,10 +273,10 @@ impl Store {
     /// Publishes a filled slot under `id`. The block is readable when this returns, and the store writes it
     /// to NVMe.
     ///
-    /// A put of a stored block changes only its retention, and still waits until the block is as durable as
-    /// `ack` requests (INV-IDEMPOTENT). Other bytes under the same id are refused. A block with one of the
-    /// lowest priorities is written to NVMe only if `ack` requests it. A replica of a previous run may be
-    /// stale after a crash, so the first put of such a block reads and verifies its record.
+    /// Putting an already stored block changes only its retention, and still waits until the block is as durable as `ack`
+    /// requests (INV-IDEMPOTENT). Different bytes under the same id are refused. A block with one of the lowest priorities is
+    /// written to NVMe only if `ack` requests it. A replica from a previous run may be stale after a crash, so the first put
+    /// for such a block reads and verifies its record.
     ///
     /// # Errors
     /// [`PutError`]; each variant documents whether the block was stored.
@@ -294,10 +294,10 @@ impl Store {
         self.put_with(id, slot, meta, ack, PutOrigin::Client(None), deadline).await
     }
 
-    /// Like [`Store::put`], for the blocks of a request, and for those that another node sends.
+    /// Like [`Store::put`], for blocks that belong to a request or that another node sends.
     ///
     /// # Errors
-    /// The errors of [`Store::put`].
+    /// See [`Store::put`].
     ///
     /// *Cancel safe*, as [`Store::put`] is.
     pub async fn put_with(
@@ -312,12 +312,12 @@ impl Store {
         put::put(self.core(), id, slot, meta, ack, origin, deadline).await
     }
 
-    /// Repeats the put of a stored block without its bytes: counts a use, changes the retention, and waits until the block
-    /// is as durable as requested. Returns `None` if no tier holds the block. Only a durable put of a block from a previous
-    /// run reads its record.
+    /// Puts an already stored block again without its bytes: counts a use, changes the retention, and waits until the block
+    /// is as durable as requested. Returns `None` if no tier holds the block. The record is read only for a durable put when
+    /// the block comes from a previous run.
     ///
     /// # Errors
-    /// The errors of [`Store::put`]. [`PutError::Conflict`] means that the stored block has another length.
+    /// See [`Store::put`]. [`PutError::Conflict`] means that the stored block has a different length.
     ///
     /// *Cancel safe*, as [`Store::put`] is.
     pub async fn put_stored(
@@ -332,21 +332,22 @@ impl Store {
     /// Removes a block from every tier and waits until the removal is durable. Returns true if the block was
     /// stored.
     ///
-    /// This returns too if the index on disk refuses the change; the block may then be back after the next
-    /// start. Leases stay valid. A put that still waits for the block to become durable fails.
+    /// The call also returns if the on-disk index rejects the change; the block may then reappear after a restart. Leases
+    /// stay valid. A put that still waits for the block to become durable fails.
     ///
     /// *Cancel safe*: the first poll removes the block. A dropped call only stops waiting for durability.
     pub async fn remove(&self, id: &BlockId) -> bool {
         self.core().remove(id).await
     }
 
-    /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the block.
+    /// Changes a block's retention in every tier, and persists it across restarts. Returns false if no tier holds the block.
     ///
     /// A priority above the default counts as a use, applies only in the last tier, and is renewed by each further use. It
-    /// ends early if such blocks exceed half of the tier. It is not shortened by an equal or lower raised priority with
-    /// an earlier end, because another client may rely on the later end.
+    /// expires early if such blocks exceed half the tier. An equal or lower raised priority with an earlier expiry does not
+    /// shorten it, because another client may rely on the later expiry.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
-        // A use renews a raised priority for the time between the previous use and the end, which must be the duration.
+        // A use renews a raised priority for the interval between the previous use and the expiry, so that interval must
+        // equal the duration.
         if retention.priority > Priority::DEFAULT {
             self.mark_used(id, None);
         }
@@ -356,35 +357,35 @@ impl Store {
         is_stored
     }
 
-    /// Reduces the NVMe tier to its configured size, if that was larger before: evicts the least valuable blocks.
-    /// Call it after opening the store and pinning its blocks, and then [`Store::return_withdrawn_space`].
-    /// Returns the number of evicted blocks.
+    /// Shrinks the NVMe tier if its configured size was reduced, by evicting the least valuable blocks. Call it after opening
+    /// the store and pinning its blocks, and then call [`Store::return_withdrawn_space`]. Returns the number of evicted
+    /// blocks.
     ///
     /// # Errors
-    /// [`CapacityError`]: pinned blocks take more space. The tier is then as small as possible.
+    /// [`CapacityError`]: pinned blocks need more than the configured size. The tier is then as small as possible.
     pub fn apply_capacity(&self) -> Result<u64, CapacityError> {
         self.core().apply_capacity()
     }
 
-    /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. A namespace
-    /// without an entry is unlimited. In a store with an NVMe tier, the arena gets proportionally smaller quotas, which
-    /// apply only when it is full.
+    /// Replaces all namespace quotas, and evicts the blocks that exceed them in the last tier. A namespace without an entry
+    /// is unlimited. In a store with an NVMe tier, the arena gets proportionally smaller quotas, which apply only when it is
+    /// full.
     ///
-    /// *Units*: payload bytes, but at least a sector for each block.
+    /// *Units*: payload bytes, but at least one sector per block.
     pub fn set_quotas(&self, quotas: &BTreeMap<NamespaceId, u64>) {
         self.core().set_quotas(quotas);
     }
 
-    /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this.
-    /// A priority above the default ends for good. Returns false if no tier holds the block.
+    /// Marks a block as no longer needed, so that it is evicted before all other blocks with its priority. Any later use
+    /// cancels the demotion. A priority above the default is dropped permanently. Returns false if no tier holds the block.
     pub fn demote(&self, id: &BlockId) -> bool {
         let now = Tick::from_us(self.core().clock.now_us());
         self.core().demote(id, now)
     }
 
-    /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the end of the
-    /// first. `quota_bytes` limits the bytes that the block's namespace may pin in this store. If the block is only in
-    /// the arena, the call also starts its write to NVMe.
+    /// Keeps a block on this node for `duration`, whatever else has to be evicted. A second pin replaces the first pin's
+    /// expiry. `quota_bytes` limits the bytes that the block's namespace may pin in this store. If the block is only in the
+    /// arena, the call also starts writing it to NVMe.
     ///
     /// # Errors
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
@@ -394,12 +395,12 @@ impl Store {
         self.core().pin(id, duration, quota_bytes)
     }
 
-    /// Ends a pin. Returns false if there was none.
+    /// Releases a pin. Returns false if the block was not pinned.
     pub fn unpin(&self, id: &BlockId) -> bool {
         self.core().unpin(id)
     }
 
-    /// The pinned blocks, in no order. Some of the pins may have ended a moment ago.
+    /// The pinned blocks, in no particular order. Some pins may have just expired.
     pub fn pinned(&self) -> Vec<BlockId> {
         self.core().pinned()
     }
@@ -417,22 +418,20 @@ impl Store {
         replica::read_copy(self.core(), id, deadline).await
     }
 
-    /// Removes a block from the arena at once if it is durable on NVMe and not leased. Returns true if it was
-    /// removed.
+    /// Removes a block from the arena immediately if it is durable on NVMe and not leased. Returns true if it was removed.
     pub fn evict_from_arena(&self, id: &BlockId) -> bool {
         replica::evict_from_arena(self.core(), id)
     }
 
-    /// Sets the source of information about replicas on other nodes. When the store evicts one part of a segment, it
-    /// demotes the other parts unless this source knows another replica of the evicted part. Only the first call has an
-    /// effect.
+    /// Sets the source of information about replicas on other nodes. When the store evicts one segment part, it demotes the
+    /// other parts unless this source knows another replica of the evicted part. Only the first call has an effect.
     pub fn set_remote_replicas(&self, remote_replicas: Arc<dyn RemoteReplicas>) {
         // Fails if a source is set already; the first one stays.
         let _ = self.core().remote_replicas.set(remote_replicas);
     }
 
-    /// Moves up to `max` deltas to `out`, oldest first. Each delta reports a replica that the store has gained or lost.
-    /// The result says whether more deltas are left, or whether deltas were lost in an overflow.
+    /// Moves up to `max` deltas to `out`, oldest first. Each delta reports a replica that the store has gained or lost. The
+    /// result indicates whether more deltas remain, or whether deltas were lost in an overflow.
     pub fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         self.core().deltas.take(max, out)
     }
@@ -444,7 +443,7 @@ impl Store {
         self.core().deltas.ready().await;
     }
 
-    /// Returns all replicas of this store, each as a delta that reports an addition.
+    /// Returns all replicas in this store, each as a delta that reports an addition.
     ///
     /// Changes during the call are in the deltas: report the inventory first, then the deltas.
     pub fn inventory(&self) -> Vec<BlockDelta> {
@@ -457,7 +456,7 @@ impl Store {
         replicas
     }
 
-    /// Calls `visit` with each delta of [`Store::inventory`] until it breaks, without building the whole list. A slow
+    /// Calls `visit` with each delta from [`Store::inventory`] until it breaks, without building the whole list. A slow
     /// `visit` blocks no other call.
     ///
     /// Changes during the visit are in the deltas: report the visited replicas first, then the deltas.
@@ -465,16 +464,16 @@ impl Store {
         self.core().index.for_each_replica(visit)
     }
 
-    /// Returns for each of `ids` why and when the block left the store. The result is `None` for a block that is stored,
-    /// was never stored, or left too long ago: the history has about the last `EVICTION_HISTORY_MAX` records. Does not
-    /// count as a use.
+    /// Returns why and when each block in `ids` left the store. The result is `None` for a block that is stored, was never
+    /// stored, or left too long ago: the history keeps about the last `EVICTION_HISTORY_MAX` records. Does not count as a
+    /// use.
     pub fn eviction_records(&self, ids: &[BlockId]) -> Vec<Option<EvictionRecord>> {
         ids.iter().map(|id| self.core().index.shard(id).eviction_record(id)).collect()
     }
 
-    /// Returns the faults of the drives that are out of service, and of those that stay in service only because no other
-    /// drive works better. The store continues with the remaining drives or in memory, and takes a drive back once its
-    /// path can be used again.
+    /// Returns the faults for drives that are out of service, and for drives that stay in service only because no other drive
+    /// works better. The store continues with the remaining drives or in memory, and returns a drive to service once its path
+    /// is usable again.
     pub fn drive_faults(&self) -> Vec<DriveFault> {
         self.inner.drives.iter().filter_map(|drive| drive.fault()).collect()
     }
@@ -484,23 +483,22 @@ impl Store {
         self.core().stats()
     }
 
-    /// A snapshot of the counters of each namespace that has used this store. Locks each shard of the index in turn, which
-    /// takes milliseconds with a thousand namespaces.
+    /// A counter snapshot for each namespace that has used this store. Locks the index shards one by one, which takes
+    /// milliseconds with a thousand namespaces.
     pub fn namespace_stats(&self) -> BTreeMap<NamespaceId, NamespaceStats> {
         self.core().namespace_stats()
     }
 
-    /// Drops the counters of the namespaces for which `exists` is false. Counters stay while their namespace has blocks in
-    /// the arena, so call this regularly. `exists` must not call the store.
+    /// Drops the counters of namespaces for which `exists` is false. Counters stay while their namespace has blocks in the
+    /// arena, so call this regularly. `exists` must not call the store.
     pub fn retain_namespace_stats(&self, exists: impl Fn(NamespaceId) -> bool) {
         for mut shard in self.core().index.shards() {
             shard.namespace_stats.retain(|id, stats| stats.host_bytes > 0 || exists(*id));
         }
     }
 
-    /// The memory of the arena, sealed against other writers, and its address range in this process. Every
-    /// [`Lease`] is inside this range. Clients on the same host map the memory to read leased blocks in
-    /// place.
+    /// The arena memory, sealed against other writers, and its address range in this process. Every [`Lease`] is inside this
+    /// range. Clients on the same host map the memory to read leased blocks in place.
     pub fn arena(&self) -> (BorrowedFd<'_>, Range<usize>) {
         self.core().arena.memory()
     }
@@ -528,7 +526,7 @@ struct Inner {
 
 impl Inner {
     /// Refuses further calls, stops the threads, and waits until they have written the earlier puts. If another call is
-    /// stopping the threads already, this call returns at once.
+    /// already stopping the threads, this call returns immediately.
     async fn close(&self) {
         self.core.write_held_snapshots();
         self.core.closed.store(true, Ordering::SeqCst);

@@ -1,7 +1,7 @@
-//! The store as one part of a cluster's pool: the space of its last tier, the ranks of its blocks, and its write budget.
+//! The store's interface to the cluster pool: last-tier space, block eviction ranks, and the write budget.
 //!
-//! The last tier is NVMe, or the arena of a store without disks. The caller decides what moves where, and passes changed
-//! ranks on to the copies on other nodes.
+//! The last tier is NVMe, or the arena if the store has no disks. The caller decides which blocks move where, and forwards
+//! eviction rank changes to the copies on other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -22,14 +22,14 @@ use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 
-/// Time after an eviction for which the tier counts as full at the size that it had then, in microseconds. The time is
-/// limited because the cause may end, such as a full file system.
+/// How long after an eviction the tier counts as full at its size at that moment, in microseconds. The time is limited
+/// because the cause, such as a full file system, may be temporary.
 const FULL_US: u64 = 60_000_000;
 const _: () = assert!(FULL_US <= Clock::OPENED_US, "a tier without evictions does not count as full");
 /// Share of the arena that unwritten blocks may take before the disks count as behind.
 const PENDING_PERCENT_MAX: u64 = 75;
 
-/// The space of the last tier, and its puts and evictions since the store opened.
+/// The last tier's space, and its puts and evictions since the store opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastTier {
     /// The configured size.
@@ -39,15 +39,15 @@ pub struct LastTier {
     /// Bytes that can be put without an eviction. Blocks that wait to be written count as stored. A full file system,
     /// failed extents and fragmentation reduce this too, once they have caused an eviction.
     pub free_bytes: u64,
-    /// Payload bytes of the new blocks, without moved blocks and copies of popular ones.
+    /// Payload bytes in new blocks, excluding moved blocks and popular-block copies.
     pub put_bytes: u64,
     /// The part of `put_bytes` that clients have put.
     pub client_put_bytes: u64,
     /// Blocks that were evicted for space.
     pub evictions: u64,
-    /// Sum of the times since the last use of those blocks.
+    /// Total idle time of the evicted blocks, measured from their last use.
     pub evicted_idle_ms: u64,
-    /// Whether the rest of the write budget is reserved for the puts of this node's clients.
+    /// Whether the remaining write budget is reserved for puts from this node's clients.
     pub is_over_budget: bool,
     /// Whether the disks hang, or are so far behind that further puts would soon evict unwritten blocks from memory.
     pub is_behind: bool,
@@ -55,7 +55,7 @@ pub struct LastTier {
     pub has_deferred_writes: bool,
 }
 
-/// A stored block at one moment.
+/// A point-in-time snapshot of a stored block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgedBlock {
     /// The block.
@@ -100,7 +100,7 @@ impl AgedBlock {
         self
     }
 
-    /// True if `later` is a snapshot of this block too, and the block was not used, demoted, retained, pinned or replaced
+    /// True if `later` is a snapshot of the same block, and the block was not used, demoted, retained, pinned or replaced
     /// between the two snapshots.
     pub fn is_unchanged_in(&self, later: &Self) -> bool {
         // The comparison ignores `rank`, because its idle time grows by itself. The private fields cover the other parts
@@ -108,19 +108,19 @@ impl AgedBlock {
         *later == Self { rank: later.rank, kind: later.kind, ..*self }
     }
 
-    /// True if the retention of the block has changed between this snapshot and the snapshot `later`.
+    /// True if the block's retention changed between this snapshot and `later`.
     pub fn is_retained_in(&self, later: &Self) -> bool {
         self.retention != later.retention
     }
 
-    /// True if this block and `other` have an equal time of last use, as all blocks of one request have.
+    /// True if this block and `other` have the same last-use time, as all blocks in one request do.
     pub fn is_used_with(&self, other: &Self) -> bool {
         self.used_at == other.used_at
     }
 }
 
 impl Store {
-    /// Number of the parts in which the blocks of a store are listed.
+    /// Number of shards in which a store's blocks are listed.
     pub const SHARDS: usize = SHARDS;
 
     /// Whether the last tier is NVMe.
@@ -128,8 +128,8 @@ impl Store {
         self.core().nvme.is_some()
     }
 
-    /// Returns the capacity, the usage and the eviction counters of the last tier, which is NVMe if the store has disks
-    /// and otherwise the arena. The cost of the call does not grow with the size of the store.
+    /// Returns the last tier's capacity, usage and eviction counters. The last tier is NVMe if the store has disks, and the
+    /// arena otherwise. The call's cost does not grow with the store size.
     pub fn last_tier(&self) -> LastTier {
         let core = self.core();
         let counters = &core.counters;
@@ -142,7 +142,7 @@ impl Store {
         let mut waiting_bytes = 0;
         if let Some(nvme) = &core.nvme {
             capacity_bytes = nvme.volume.capacity_bytes();
-            // Writes that have begun have their slots, which count as used.
+            // In-flight writes already have their slots, which count as used.
             let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
             let pending_bytes = nvme.pending_writes.lock().record_bytes();
             waiting_bytes = pending_bytes.saturating_sub(in_flight_bytes);
@@ -176,15 +176,15 @@ impl Store {
         }
     }
 
-    /// A block with its current rank; `None` if no tier holds it. Does not count as a use.
+    /// A block with its current eviction rank; `None` if no tier holds it. Does not count as a use.
     pub fn ranked(&self, id: &BlockId) -> Option<AgedBlock> {
         let now_us = self.core().clock.now_us();
         let shard = self.core().index.shard(id);
         shard.get(id).filter(|entry| entry.is_readable()).map(|entry| AgedBlock::of(entry, now_us))
     }
 
-    /// Returns the ids of all blocks in one shard of the index, so that a caller can walk through the store in small
-    /// steps. `shard` must be below [`Store::SHARDS`].
+    /// Returns the ids of all blocks in one index shard, so that a caller can scan the store in small steps. `shard` must be
+    /// below [`Store::SHARDS`].
     pub fn blocks_in_shard(&self, shard: usize) -> Vec<BlockId> {
         let shard = self.core().index.shard_at(shard);
         shard.entries().filter(|entry| entry.is_readable()).map(IndexEntry::id).collect()
@@ -200,9 +200,9 @@ impl Store {
         victim
     }
 
-    /// Returns for how long the oldest block of the last tier has been unused, among the blocks whose priority is not
-    /// above the default and whose namespace is not protected by its share. Unlike the age of the next victim, this
-    /// changes slowly. Zero if there is no such block.
+    /// Returns the idle time of the last tier's oldest block, or zero if there is none. Only blocks whose priority is not
+    /// above the default and whose namespace is not protected by its share are considered. Unlike the next victim's age, this
+    /// value changes slowly.
     pub fn eviction_age(&self) -> Duration {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -213,15 +213,14 @@ impl Store {
         Duration::from_micros(oldest_use.map_or(0, |used_at| now_us.saturating_sub(used_at.begin_us())))
     }
 
-    /// The bytes that one cause has written to the drives since the store opened.
+    /// The bytes written to the drives for one cause since the store opened.
     pub fn written_bytes(&self, cause: WriteCause) -> u64 {
         self.core().counters.written_bytes(cause)
     }
 
-    /// Returns the blocks that the last tier would evict next, in that order, until their payloads add up to `bytes`.
-    /// Evicts nothing. The list may exceed `bytes`, because it ends only where the blocks of another request begin.
-    /// Pinned and leased blocks are left out, and so are those for which `is_excluded` is true. At most 4,096 blocks are
-    /// examined.
+    /// Returns the blocks that the last tier would evict next, in that order, until their payloads add up to `bytes`. Evicts
+    /// nothing. The list may exceed `bytes`, because it ends only where another request's blocks start. Pinned and leased
+    /// blocks are left out, and so are those for which `is_excluded` is true. At most 4,096 blocks are examined.
     pub fn coldest(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<AgedBlock> {
         let mut coldest: Vec<AgedBlock> = Vec::new();
         let mut listed_bytes = 0;
@@ -239,8 +238,8 @@ impl Store {
         coldest
     }
 
-    /// Returns the bytes that a namespace uses in the last tier, and the rank of its next victim there. `incoming_bytes`
-    /// is zero, because only the caller knows the copies in flight.
+    /// Returns the bytes that a namespace uses in the last tier, and the eviction rank of its next victim there.
+    /// `incoming_bytes` is zero, because only the caller knows the copies in flight.
     pub fn namespace_space(&self, id: NamespaceId) -> v1::NamespaceSpace {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -257,13 +256,13 @@ impl Store {
         }
     }
 
-    /// Returns the bytes of each namespace that has blocks in the last tier, as they count for quotas and shares.
+    /// Returns the last-tier bytes for each namespace that has blocks there, as counted for quotas and shares.
     pub fn namespace_bytes(&self) -> BTreeMap<NamespaceId, u64> {
         self.core().lock_last_evictor().used_bytes()
     }
 
-    /// Replaces the bytes that each namespace has on the other nodes of the pool. They count for its share of the last
-    /// tier, so that a namespace is not evicted here for being large if it is small in the pool.
+    /// Sets the bytes that each namespace stores on other pool nodes. They count towards the namespace's last-tier share, so
+    /// that a namespace that is small in the pool is not evicted for being large on this node.
     pub fn set_remote_bytes(&self, remote_bytes: BTreeMap<NamespaceId, u64>) {
         self.core().lock_last_evictor().set_remote_bytes(remote_bytes);
     }
@@ -286,14 +285,14 @@ impl Store {
         self.remove_unchanged(block, EvictionReason::Moved)
     }
 
-    /// Evicts a block from every tier, and records its low rank as the reason. Returns false and changes nothing if the
-    /// block is pinned, or has changed since the snapshot `block` was taken.
+    /// Evicts a block from every tier, and records its low eviction rank as the reason. Returns false and changes nothing if
+    /// the block is pinned, or has changed since the snapshot `block` was taken.
     pub fn evict(&self, block: &AgedBlock) -> bool {
         self.remove_unchanged(block, EvictionReason::LowestRank(block.rank.retention().priority))
     }
 
-    /// Evicts up to `count` of the least valuable blocks from every tier, for example to make space in a full directory.
-    /// The candidates are the next victims of the last tier, at most 4,096, and the blocks that are only in the arena.
+    /// Evicts up to `count` least valuable blocks from every tier, for example to make space in a full block directory. The
+    /// candidates are the last tier's next victims (at most 4,096) and the blocks that are only in the arena.
     pub fn evict_lowest(&self, count: usize) {
         let mut lowest = Vec::new();
         self.preview(|block| {
@@ -321,7 +320,7 @@ impl Store {
         });
     }
 
-    /// Counts a use of a block by `request`, without reading it. Returns false if no tier holds the block.
+    /// Marks a block as used by `request` without reading it. Returns false if no tier holds the block.
     pub fn mark_used(&self, id: &BlockId, request: Option<TraceParent>) -> bool {
         let now_us = self.core().clock.now_us();
         let mut shard = self.core().index.shard(id);
@@ -330,11 +329,11 @@ impl Store {
         true
     }
 
-    /// Applies the rank that another node reports for a block. Returns false if no tier holds the block.
+    /// Applies the eviction rank that another node reports for a block. Returns false if no tier holds the block.
     ///
-    /// The rank of a copy contributes a higher age, a later use and a stronger retention. A lookup by an engine
-    /// contributes only its use, which this node then passes on to the other copies. A retention that a client has
-    /// set applies as in [`Store::retain`], and its demotion as in [`Store::demote`].
+    /// A copy's rank contributes a higher age, a later use and a stronger retention. An engine's lookup contributes only its
+    /// use, which this node then forwards to the other copies. A retention that a client has set applies as in
+    /// [`Store::retain`], and a client's demotion as in [`Store::demote`].
     pub fn update_rank(&self, id: &BlockId, rank: &v1::BlockRank, source: v1::RankSource) -> bool {
         let core = self.core();
         match source {
@@ -353,21 +352,22 @@ impl Store {
         }
     }
 
-    /// Marks the rank of a block as changed, so that [`Store::take_changed_ranks`] returns the block. The caller uses
+    /// Marks a block's eviction rank as changed, so that [`Store::take_changed_ranks`] returns the block. The caller uses
     /// this when an earlier change may not have reached all copies.
     pub fn mark_rank_changed(&self, id: &BlockId) {
         self.core().mark_unshared(id);
     }
 
-    /// Returns the blocks in one shard of the index that were used or retained since the last call for that shard. The
-    /// caller sends their ranks to the copies on other nodes. Ranks that came from other copies do not count as changes.
-    /// `shard` must be below [`Store::SHARDS`].
+    /// Returns the blocks in one index shard that were used or retained since the last call for that shard. The caller sends
+    /// their eviction ranks to the copies on other nodes. Ranks that came from other copies do not count as changes. `shard`
+    /// must be below [`Store::SHARDS`].
     pub fn take_changed_ranks(&self, shard: usize) -> Vec<BlockId> {
         let versions = self.core().index.shard_at(shard).take_unshared_ranks();
         versions.iter().map(|version| version.id).collect()
     }
 
-    /// Starts to record the changed ranks on disk, so that they survive a crash. A store that closes does this by itself.
+    /// Starts persisting changed eviction ranks, so that they survive a crash. The store does this automatically when it
+    /// closes.
     pub fn save_ranks(&self) {
         if let Some(nvme) = &self.core().nvme {
             // Fails only if the store is closed.
@@ -375,14 +375,14 @@ impl Store {
         }
     }
 
-    /// Starts to write a block to NVMe that is only in the arena. Does nothing in other cases.
+    /// Starts writing a block to NVMe if it is only in the arena. Otherwise does nothing.
     pub fn write_to_nvme(&self, id: &BlockId) {
         self.core().write_urgently(id);
     }
 
-    /// Limits the writes to NVMe to `bytes_per_day`. Call it once, before the first put. A burst may use the budget of an
-    /// hour, but at most an eighth of the tier. New blocks beyond the budget wait in memory. Durable puts and pinned
-    /// blocks are always written, and are charged to the budget too. A scarce budget is divided equally among namespaces.
+    /// Limits the writes to NVMe to `bytes_per_day`. Call it once, before the first put. A burst may use one hour's budget,
+    /// but at most an eighth of the tier. New blocks beyond the budget wait in memory. Durable puts and pinned blocks are
+    /// always written, and are charged to the budget too. A scarce budget is divided equally among namespaces.
     pub fn set_write_budget(&self, bytes_per_day: u64) {
         if let Some(nvme) = &self.core().nvme {
             let now_us = self.core().clock.now_us();
@@ -391,8 +391,8 @@ impl Store {
         }
     }
 
-    /// Starts the writes of the snapshots that have lasted, and of blocks that wait for the write budget, as far as the
-    /// budget allows by now. Call it regularly. A put whose block has to wait does this too.
+    /// Starts writing held snapshots that are due and blocks that are waiting for the write budget, as far as the budget
+    /// currently allows. Call it regularly. A put whose block has to wait also does this.
     pub fn write_deferred(&self) {
         self.core().write_deferred();
     }
@@ -403,8 +403,8 @@ impl Store {
         nvme.budget.lock().as_ref().is_some_and(|budget| budget.is_deferred(id))
     }
 
-    /// Returns the blocks that wait for the write budget, in the order of their writes, until their payloads add up to
-    /// `bytes`. Blocks for which `is_excluded` is true are left out, and at most 4,096 blocks are examined.
+    /// Returns the blocks that wait for the write budget, in write order, until their payloads add up to `bytes`. Blocks for
+    /// which `is_excluded` is true are left out, and at most 4,096 blocks are examined.
     pub fn deferred(&self, bytes: u64, is_excluded: impl Fn(&BlockId) -> bool) -> Vec<AgedBlock> {
         let Some(nvme) = &self.core().nvme else { return Vec::new() };
         let ids: Vec<BlockId> = match &*nvme.budget.lock() {
@@ -428,7 +428,7 @@ impl Store {
         deferred
     }
 
-    /// Calls `visit` with the blocks of the last tier, in the order of eviction, until it breaks.
+    /// Calls `visit` with the last tier's blocks in eviction order, until `visit` breaks.
     fn preview(&self, mut visit: impl FnMut(AgedBlock) -> ControlFlow<()>) {
         let core = &**self.core();
         let now_us = core.clock.now_us();
@@ -444,7 +444,7 @@ impl Store {
         }
     }
 
-    /// Returns up to `count` of the arena's next victims that have no replica on NVMe. The eviction queues of NVMe do not
+    /// Returns up to `count` of the arena's next victims that have no replica on NVMe. The NVMe eviction queues do not
     /// contain these blocks.
     fn lowest_only_in_memory(&self, count: usize) -> Vec<AgedBlock> {
         let core = &**self.core();
@@ -476,9 +476,8 @@ impl Store {
 }
 
 impl Core {
-    /// Updates the counters of [`LastTier`] for a block that the last tier evicts, and remembers at which size the tier
-    /// was full. Call it before the block's slot is freed, so that this size includes the block. The caller holds no lock
-    /// of a shard.
+    /// Updates the [`LastTier`] counters for a block that the last tier evicts, and remembers at which size the tier was
+    /// full. Call it before the block's slot is freed, so that this size includes the block. The caller holds no shard lock.
     pub(crate) fn record_eviction(&self, goal: EvictionGoal, used_at: Tick, now_us: u64) {
         // Evictions for a quota or a smaller size do not show that the tier is full.
         if !matches!(goal, EvictionGoal::Space | EvictionGoal::Window) {

@@ -1,4 +1,4 @@
-//! Puts: a filled slot becomes a readable block, which is then written to NVMe.
+//! The put path: a filled slot becomes a readable block, which is then written to NVMe.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::tiers::nvme::write::WriteCause;
 use crate::tiers::nvme::write::{WriteJob, WriteOrder, queue_write, start_waiting_writes};
 use crate::tiers::{Core, NvmeTier};
 
-/// Metadata of a put.
+/// A put's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutMeta {
     /// Checksum of the payload.
@@ -32,7 +32,7 @@ pub struct PutMeta {
     pub kind: BlockKind,
 }
 
-/// Why a block is put. It determines the tiers of a new block and its place in their eviction order.
+/// Why a block is put. The origin determines a new block's tiers and its place in their eviction order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PutOrigin {
     /// A client has computed the block. The put counts as a use by the request with this trace.
@@ -41,7 +41,7 @@ pub enum PutOrigin {
     Copy(CopyPurpose, v1::BlockRank),
 }
 
-/// A put of a stored block, without its bytes.
+/// A put for an already stored block, without its bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepeatedPut {
     /// Length of the caller's version in bytes, which the stored block must have too.
@@ -59,8 +59,7 @@ pub struct RepeatedPut {
 /// The result of a successful put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutOutcome {
-    /// Generation of the stored block. If an earlier put had already stored the block, this is the generation of that
-    /// put.
+    /// The stored block's generation. If an earlier put had already stored the block, this is that put's generation.
     pub generation: Generation,
     /// True if the block was already stored. The slot was then dropped, and the older bytes stay.
     pub existed: bool,
@@ -135,7 +134,7 @@ impl PutRequest {
         if stored.outlasts(&offered) {
             return false;
         }
-        // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
+        // Another engine may recompute the block without hints. Its put must not cancel a promised retention.
         let has_no_hints = offered.priority == Priority::DEFAULT && offered.expires_at_us.is_none();
         if has_no_hints && stored.is_promised_after(self.now_us) {
             return false;
@@ -148,9 +147,9 @@ impl PutRequest {
         matches!(self.origin, PutOrigin::Copy(copy_purpose, _) if copy_purpose == purpose)
     }
 
-    /// Decides whether and when the new block of `entry` is written to NVMe. A transient snapshot is held here, and a
-    /// block that has to wait for the write budget is added to the budget's queue. Durable puts and the copies of a drain
-    /// ignore the budget. Copies of popular blocks and blocks of a low priority stay only in memory.
+    /// Decides whether and when the new block in `entry` is written to NVMe. A transient snapshot is held here, and a block
+    /// that has to wait for the write budget is added to the budget's queue. Durable puts and drain copies ignore the budget.
+    /// Popular-block copies and low-priority blocks stay only in memory.
     fn schedule_write(&self, core: &Core, entry: &IndexEntry) -> WriteTime {
         let Some(nvme) = &core.nvme else { return WriteTime::Never };
         let order = WriteOrder::of(entry);
@@ -329,8 +328,8 @@ fn seal(
     Ok(Arc::new(HostBlock::new(slot.into_slot(), generation, crc32)))
 }
 
-/// Adds a new block to the index, which makes it readable, and decides when it is written to NVMe. The caller continues
-/// with [`start_new_block`]. If another put has stored the block first, begins a repeated put of that block instead.
+/// Adds a new block to the index, which makes it readable, and decides when it is written to NVMe. The caller continues with
+/// [`start_new_block`]. If another put has stored the block first, starts a repeated put instead.
 fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<PublishResult, PutError> {
     let mut shard = core.index.shard(&request.id);
     // Another put may have stored the block while the shard was not locked.
@@ -391,8 +390,8 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     Ok(PublishResult::New { write_time, durability })
 }
 
-/// Starts the write of a block that was just published, if the write is due now. The block then becomes a candidate for
-/// eviction when the write ends. Any other block becomes a candidate at once.
+/// Starts writing a newly published block if its write is due now. That block becomes an eviction candidate when the write
+/// completes. Any other block becomes a candidate immediately.
 fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>, write_time: WriteTime) {
     match write_time {
         WriteTime::Now(order) => {
@@ -407,8 +406,8 @@ fn start_new_block(core: &Arc<Core>, request: &PutRequest, block: Arc<HostBlock>
     }
 }
 
-/// Performs the steps of a repeated put that cannot run under the lock of the shard: changes the rank of the stored block,
-/// starts its write if necessary, and waits until it is as durable as requested.
+/// Performs the repeated-put steps that cannot run under the shard lock: updates the stored block's eviction rank, starts its
+/// write if necessary, and waits until it is as durable as requested.
 async fn finish_repeated_put(
     core: &Arc<Core>,
     request: &PutRequest,
@@ -433,7 +432,7 @@ async fn finish_repeated_put(
     Ok(PutOutcome { generation: existing.version.generation, existed: true })
 }
 
-/// Waits for the result of a block's write. Returns at once if the put does not wait for durability.
+/// Waits for a block's write result. Returns immediately if the put does not wait for durability.
 async fn wait_until_durable(
     core: &Core,
     durability: Option<DurabilityReceiver>,
@@ -449,7 +448,7 @@ async fn wait_until_durable(
 }
 
 impl Shard {
-    /// Performs the steps of a put of an already stored block that need the lock of the shard. It refuses other bytes,
+    /// Performs the steps that need the shard lock when a put finds its block already stored. It rejects different bytes,
     /// because blocks are immutable, and counts a client's put as a use. For a durable put, it marks a missing write as
     /// pending and registers a waiter. Returns `None` if the block is not stored. Otherwise the caller must continue with
     /// [`finish_repeated_put`], which starts that write.

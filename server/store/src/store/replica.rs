@@ -1,8 +1,8 @@
-//! Copies of blocks between nodes.
+//! Block copies between nodes.
 //!
-//! A copy does not count as a use. A block that is read for another node enters no tier and keeps its
-//! eviction rank. A block that came from another node leaves the arena as soon as it is on NVMe. So the
-//! repair of a whole node evicts no block from the arena that engines read.
+//! A copy does not count as a use. A block that is read for another node enters no tier and keeps its eviction rank. A block
+//! received from another node leaves the arena as soon as it is on NVMe. Repairing a whole node therefore evicts no arena
+//! block that engines are reading.
 
 use std::time::Instant;
 
@@ -56,7 +56,7 @@ pub(super) async fn read_copy(
                 let _read_guard = ReadGuard::new(core, id, ended);
                 match read_record(core, &record, Promotion::IfAwaited, deadline, deadline).await? {
                     Some(GetOutcome::Hit(lease)) => {
-                        // The rank was taken before the read, so its idle time lacks the duration of the read.
+                        // The eviction rank was taken before the read, so its idle time does not include the read duration.
                         let block = block.aged_by(started_at.elapsed());
                         return Ok(Some(BlockCopy { lease, block }));
                     }
@@ -69,8 +69,7 @@ pub(super) async fn read_copy(
     }
 }
 
-/// Removes a block from the arena at once if it is durable on NVMe and not leased. Returns true if it was
-/// removed.
+/// Removes a block from the arena immediately if it is durable on NVMe and not leased. Returns true if it was removed.
 pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     let mut evictor = core.host_evictor.lock();
     let shard = core.index.shard(id);
@@ -84,7 +83,7 @@ pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
     let now_us = core.clock.now_us();
     let reason =
         EvictionReason::of_eviction(entry, LocalTier::Host, EvictionGoal::Space, core.nvme.is_some(), now_us);
-    // A concurrent `enqueue_host` of the block finds that the index no longer names it.
+    // A concurrent `enqueue_host` for the block finds that the index no longer names it.
     let block = core.unpublish_host(&mut evictor, shard, handle, reason);
     drop(evictor);
     drop(block);

@@ -1,7 +1,7 @@
-//! The store's own clock, and timeouts based on it.
+//! The store clock, and timeouts based on it.
 //!
-//! Every decision that depends on time uses this clock, and so does every wait with a deadline. On a
-//! simulated clock a whole store therefore runs without real time, and always in the same way.
+//! Every time-dependent decision and every wait with a deadline uses this clock. On a simulated clock, a whole store
+//! therefore runs deterministically and without real time.
 
 #[cfg(any(test, feature = "sim"))]
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub(crate) struct Clock {
 }
 
 enum TimeSource {
-    /// The time of tokio, which is the real time unless a simulation of several nodes has paused it.
+    /// The tokio clock, which is real time unless a multi-node simulation has paused it.
     Real { origin: tokio::time::Instant },
     #[cfg(any(test, feature = "sim"))]
     Simulated(Arc<SimulatedTime>),
@@ -69,8 +69,8 @@ impl Clock {
         now + Duration::from_micros(wait_us)
     }
 
-    /// Converts a time on the store's clock to milliseconds since 1970. The index on disk records the end of a retention
-    /// in this form, because the store's clock starts again with each process.
+    /// Converts a time on the store's clock to milliseconds since 1970. The on-disk index records retention expiry in this
+    /// form, because the store's clock restarts with each process.
     pub(crate) fn unix_ms_at(&self, at_us: u64) -> u64 {
         let now_us = self.now_us();
         if at_us >= now_us {

@@ -1,4 +1,4 @@
-//! The queue into the durability thread.
+//! The durability thread's message queue.
 
 use std::collections::VecDeque;
 

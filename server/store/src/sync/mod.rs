@@ -1,4 +1,4 @@
-//! What the threads of the store share: locks, the clock, and the queue into the durability thread.
+//! Primitives that the store's threads share: locks, the clock, and the durability thread's message queue.
 
 mod clock;
 mod mailbox;

@@ -1,4 +1,4 @@
-//! The source of time for tests and for the simulation.
+//! The time source for tests and the simulation.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -61,7 +61,7 @@ impl SimulatedTime {
         .await
     }
 
-    /// Time at which the next wait ends, if there is one.
+    /// The time at which the next wait expires, if there is one.
     pub(crate) fn next_alarm_us(&self) -> Option<u64> {
         self.state.lock().waiting.first_key_value().map(|(key, _)| key.at_us)
     }
@@ -72,7 +72,7 @@ impl SimulatedTime {
         self.advance_to(self.now_us() + duration.as_micros() as u64);
     }
 
-    /// Advances the time and wakes the waits that have ended.
+    /// Advances the time and wakes the waits that have expired.
     pub(crate) fn advance_to(&self, now_us: u64) {
         let due = {
             let mut state = self.state.lock();

@@ -1,4 +1,4 @@
-//! Makes the NVMe tier smaller after its configured size was reduced.
+//! Shrinks the NVMe tier after its configured size has been reduced.
 
 use std::ops::Range;
 
@@ -46,9 +46,8 @@ impl Core {
         Ok(evicted_count)
     }
 
-    /// Returns those of `extents` that can be withdrawn, the cheapest first. An extent can be withdrawn if it is in
-    /// service and has no pinned block. Empty extents come first, and the others are ordered by the value of their most
-    /// valuable block.
+    /// Returns the `extents` that can be withdrawn, cheapest first. An extent can be withdrawn if it is in service and has no
+    /// pinned block. Empty extents come first, and the others are ordered by their most valuable block.
     fn rank_extents(&self, nvme: &NvmeTier, extents: Range<u32>) -> Vec<u32> {
         let candidates = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
         let mut ranked = Vec::new();

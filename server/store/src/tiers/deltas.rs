@@ -1,7 +1,6 @@
-//! The queue of deltas: the replicas that the store gained or lost, for its caller to report.
+//! The delta queue: the replicas that the store gained or lost, for its caller to report.
 //!
-//! The deltas of a block are queued under the lock of its index shard, so they are in the order of the
-//! changes.
+//! A block's deltas are queued under its index shard lock, so they are in the same order as the changes.
 
 use std::collections::VecDeque;
 
@@ -12,7 +11,7 @@ use tokio::sync::Notify;
 /// Maximum number of queued deltas. After an overflow the caller reports the whole inventory.
 const DELTA_QUEUE_MAX: usize = 262_144;
 
-/// The state of the queue after deltas were taken.
+/// The queue state after deltas were taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeltaStatus {
     /// The queue is empty.

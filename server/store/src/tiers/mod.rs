@@ -1,11 +1,11 @@
 //! The state that callers, the disk threads and the durability thread share.
 //!
-//! *Lock order*: the eviction queues of the arena, the eviction queues of NVMe, one shard of the index, then
-//! leaf locks (the extents of a tier, the delta queue).
+//! *Lock order*: the arena eviction queues, the NVMe eviction queues, one index shard, then leaf locks (a tier's extents, the
+//! delta queue).
 //!
-//! *Invariants*: A delta is queued under the lock of its block's shard, so the deltas of a block are in the
-//! order of the changes. An index entry is removed only while the eviction queues that contain it are locked,
-//! so a handle in a queue always names the block that was inserted with it.
+//! *Invariants*: A delta is queued under its block's shard lock, so a block's deltas are in the same order as its changes. An
+//! index entry is removed only while the eviction queues that contain it are locked, so a queued handle always refers to the
+//! block that was inserted with it.
 
 mod capacity;
 pub(crate) mod deltas;
@@ -58,7 +58,7 @@ pub(crate) struct Core {
     pub(crate) clock: Clock,
     pub(crate) nvme: Option<NvmeTier>,
     pub(crate) payload_bytes_max: usize,
-    /// The next generation of a store without an NVMe tier, whose blocks end with the process.
+    /// The next generation for a store without an NVMe tier, whose blocks do not outlive the process.
     pub(crate) volatile_generation: AtomicU64,
     pub(crate) closed: AtomicBool,
 }
@@ -74,8 +74,8 @@ impl Core {
         self.closed.load(Ordering::SeqCst)
     }
 
-    /// Records that `tier` has gained a replica: updates the counters, and queues a delta for the
-    /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
+    /// Records that `tier` has gained a replica: updates the counters, and queues a delta for the store's caller. The caller
+    /// holds the block's shard lock, which keeps the block's deltas in order.
     pub(crate) fn report_addition(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
             LocalTier::Host => self.counters.host_blocks.add(1),
@@ -87,8 +87,8 @@ impl Core {
         self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added: true, payload_len });
     }
 
-    /// Records that `tier` has lost a replica: updates the counters, and queues a delta for the
-    /// store's caller. The caller holds the lock of the block's shard, which keeps the deltas of a block in order.
+    /// Records that `tier` has lost a replica: updates the counters, and queues a delta for the store's caller. The caller
+    /// holds the block's shard lock, which keeps the block's deltas in order.
     pub(crate) fn report_removal(&self, id: &BlockId, tier: LocalTier, payload_len: u32) {
         match tier {
             LocalTier::Host => self.counters.host_blocks.subtract(1),
@@ -117,8 +117,8 @@ impl Core {
         let previous_use = entry.used_at;
         entry.record_use(self.time_of_use(entry.id().namespace, request, now_us), now_us);
 
-        // The time of last use is part of the block's eviction rank. A changed rank is later saved to the index on disk
-        // and sent to the copies on other nodes.
+        // The last-use time is part of the block's eviction rank. A changed rank is later saved to the on-disk index and sent
+        // to the copies on other nodes.
         if entry.used_at != previous_use {
             shard.record_rank_change(handle);
         }

@@ -1,7 +1,7 @@
-//! A model of one tier without bytes, to measure eviction policies with records of one size.
+//! A payload-free model of one tier, for measuring eviction policies with fixed-size records.
 //!
-//! The code of the store decides what is evicted: the evictor with its queues, and the space map. The model
-//! omits what does not affect these decisions: bytes, threads, a second tier, leases and other nodes.
+//! The store's real code decides what is evicted: the evictor with its queues, and the space map. The model omits everything
+//! that does not affect these decisions: bytes, threads, a second tier, leases and other nodes.
 
 use std::cell::{Ref, RefCell, RefMut};
 use std::num::NonZeroU32;
@@ -20,14 +20,13 @@ use crate::sync::Clock;
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 use crate::tiers::victims::{block_value, candidate_state};
 
-/// Number of sectors of each record in the model. One is enough, because the size does not matter if all records are
-/// equally long.
+/// Sectors per record in the model. One is enough, because the size does not matter if all records are equally long.
 const SECTORS: u32 = 1;
 
-/// A tier of equal records, in which blocks are inserted and used as in a store.
+/// A tier with fixed-size records, in which blocks are inserted and used as in a store.
 ///
-/// Blocks are identified by small numbers: the model allocates an entry for each number up to the highest
-/// one. Equal calls have equal results.
+/// Blocks are identified by small numbers: the model allocates an entry for each number up to the highest one. The same calls
+/// always produce the same results.
 pub struct TierModel {
     pub(super) evictor: Evictor,
     space: Mutex<SpaceMap>,
@@ -81,12 +80,12 @@ impl TierModel {
 
     /// Inserts a block that is not in the tier, and evicts another one if the tier is full.
     ///
-    /// *Units*: `now_us` counts from the creation of the tier and never decreases.
+    /// *Units*: `now_us` counts from the tier's creation and never decreases.
     pub fn insert(&mut self, block: u32, depth: u32, retention: Retention, now_us: u64) {
         self.insert_in(NamespaceId::DEFAULT, block, depth, retention, now_us);
     }
 
-    /// Like [`Self::insert`], for a block of any namespace. All namespaces share the numbers of blocks.
+    /// Like [`Self::insert`], for a block in any namespace. All namespaces share the same block numbers.
     pub fn insert_in(
         &mut self,
         namespace: NamespaceId,
@@ -141,15 +140,14 @@ impl TierModel {
         self.space.lock().allocate(SECTORS).expect("a block was evicted")
     }
 
-    /// Records a use of a block, if it is in the tier.
+    /// Marks a block as used, if it is in the tier.
     pub fn used(&mut self, block: u32, now_us: u64) {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
         let now_us = Clock::OPENED_US + now_us;
         entry.record_use(Tick::from_us(now_us), now_us);
     }
 
-    /// Changes the retention of a block and requeues it under its new priority. Does nothing if the block is not in the
-    /// tier.
+    /// Changes a block's retention and requeues it under its new priority. Does nothing if the block is not in the tier.
     pub fn retain(&mut self, block: u32, retention: Retention, now_us: u64) {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
         let handle = EntryHandle::from_bits(block);

@@ -1,8 +1,8 @@
 //! Pins: blocks that must stay on the node until a given time.
 //!
-//! A pin keeps the replica on NVMe, or the one in the arena as long as there is none on NVMe. It ends at its time,
-//! when the block is removed or found damaged, and with the process. A caller that guarantees pins across
-//! restarts records them itself and pins again.
+//! A pin keeps the NVMe replica, or the arena replica until there is one on NVMe. A pin ends when it expires, when the block
+//! is removed or found damaged, or when the process exits. A caller that guarantees pins across restarts must persist them
+//! itself and pin the blocks again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,12 +16,11 @@ use crate::index::{IndexEntry, NvmeReplica};
 /// Maximum part of a tier that may be pinned, in thousandths.
 const PINNED_PERMILLE_MAX: u64 = 500;
 
-/// The pins of a store. Every change of a pin is made under the lock of its block's shard, together with the flag in the
-/// index entry.
+/// A store's pins. Every pin change is made under the block's shard lock, together with the flag in the index entry.
 #[derive(Default)]
 pub(crate) struct Pins {
     by_id: BTreeMap<BlockId, Pin>,
-    /// The end of each pin in microseconds, with its block.
+    /// Each pin's expiry time in microseconds, with its block.
     by_end: BTreeSet<(u64, BlockId)>,
     bytes: PinnedBytes,
     /// Pinned bytes of each namespace that has any. A block in both tiers counts once.
@@ -67,7 +66,7 @@ impl Pins {
         self.bytes.host + self.bytes.nvme
     }
 
-    /// The time at which the first pin ends.
+    /// The earliest pin expiry time.
     pub(crate) fn next_expiry_us(&self) -> Option<u64> {
         self.by_end.first().map(|(until_us, _)| *until_us)
     }
@@ -87,8 +86,8 @@ impl Pins {
         true
     }
 
-    /// Adds a pin, or replaces the block's existing pin. Fails without a change if the pinned bytes would exceed
-    /// `quota_bytes` of the block's namespace, or the `limit` of a tier.
+    /// Adds a pin, or replaces the block's existing pin. Fails without a change if the pinned bytes would exceed the
+    /// namespace's `quota_bytes` or a tier's `limit`.
     fn insert(
         &mut self,
         id: BlockId,
@@ -116,8 +115,8 @@ impl Pins {
         Ok(())
     }
 
-    /// Stops counting a pinned block against the limit of the arena. The caller has made the block durable on NVMe, so
-    /// the pin no longer keeps it in the arena.
+    /// Stops counting a pinned block against the arena limit. The caller has made the block durable on NVMe, so the pin no
+    /// longer keeps it in the arena.
     pub(crate) fn leave_arena(&mut self, id: &BlockId) {
         let Some(pin) = self.by_id.get_mut(id) else { return };
         // A pin that does not count on NVMe stays counted in the arena.
@@ -127,7 +126,7 @@ impl Pins {
         }
     }
 
-    /// The block whose pin ends first, if that time has passed.
+    /// The block whose pin expires first, if that time has passed.
     fn first_expired(&self, now_us: u64) -> Option<BlockId> {
         let &(until_us, id) = self.by_end.first()?;
         if until_us <= now_us { Some(id) } else { None }
@@ -144,7 +143,7 @@ impl Pins {
 }
 
 impl Core {
-    /// Ends the pins whose time has passed. The caller holds no lock.
+    /// Releases expired pins. The caller holds no lock.
     pub(crate) fn expire_pins(&self, now_us: u64) {
         loop {
             // The lock of the pins is released before `expire_pin`, which must first lock the eviction queues and the
@@ -155,7 +154,7 @@ impl Core {
         }
     }
 
-    /// Ends the pin of a block and makes the block evictable again, unless another call has extended the pin meanwhile.
+    /// Releases a block's pin and makes the block evictable again, unless another call has extended the pin meanwhile.
     fn expire_pin(&self, id: &BlockId, now_us: u64) {
         let changed = self.update_and_requeue(id, |entry| {
             let was_removed = self.pins.lock().remove_if_expired(id, now_us);
@@ -168,16 +167,16 @@ impl Core {
             return;
         }
 
-        // The closure does not run for a block that is no longer stored. Its pin is removed here, or `expire_pins` would
-        // find that pin again for ever. The shard stays locked, so that the block is not stored and pinned in between.
+        // The closure does not run for a block that is no longer stored. Its pin is removed here, or `expire_pins` would find
+        // that pin again forever. The shard stays locked, so that the block is not stored and pinned in between.
         let shard = self.index.shard(id);
         if shard.find(id).is_none() {
             self.pins.lock().remove_if_expired(id, now_us);
         }
     }
 
-    /// Protects a stored block from eviction for `duration`. A second pin replaces the end of the first. `quota_bytes`
-    /// limits the pinned bytes of the block's namespace.
+    /// Protects a stored block from eviction for `duration`. A second pin replaces the first pin's expiry. `quota_bytes`
+    /// limits the pinned bytes in the block's namespace.
     pub(crate) fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
         let now_us = self.clock.now_us();
         self.expire_pins(now_us);
@@ -212,12 +211,12 @@ impl Core {
         }
     }
 
-    /// The pinned blocks, in no order. Some of the pins may have ended a moment ago.
+    /// The pinned blocks, in no particular order. Some pins may have just expired.
     pub(crate) fn pinned(&self) -> Vec<BlockId> {
         self.pins.lock().by_id.keys().copied().collect()
     }
 
-    /// Ends a pin. Returns false if there was none.
+    /// Releases a pin. Returns false if the block was not pinned.
     pub(crate) fn unpin(&self, id: &BlockId) -> bool {
         let unpinned = self.update_and_requeue(id, |entry| {
             let was_pinned = self.pins.lock().remove(id);

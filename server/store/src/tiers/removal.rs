@@ -1,4 +1,4 @@
-//! Removes blocks from all tiers: on request, and after an I/O error of their extent.
+//! Removes blocks from all tiers: on request, and after an I/O error in their extent.
 
 use hearth_proto::{BlockId, Tier};
 use tokio::sync::oneshot;
@@ -32,18 +32,18 @@ impl Core {
             _ => WriterMessage::AwaitDeletion { done },
         };
         if nvme.mailbox.send(message).is_ok() {
-            // The sender is dropped without an answer only if the index failed, which its thread has logged.
+            // The sender is dropped without a response only if the index failed, which its thread has logged.
             let _ = committed.await;
         }
         removed.is_some()
     }
 
-    /// Removes a block from every tier, together with its pin and any write that has not begun. Puts that wait for the
-    /// block to become durable fail. Returns `None` and changes nothing if the block is not stored or `may_remove`
-    /// rejects its entry.
+    /// Removes a block from every tier, together with its pin and any write that has not started. Puts that wait for the
+    /// block to become durable fail. Returns `None` and changes nothing if the block is not stored or `may_remove` rejects
+    /// its entry.
     ///
-    /// The deletion of a durable replica from the index on disk is only queued. For a pending replica, the caller has to
-    /// queue that deletion if it needs one.
+    /// A durable replica's deletion from the on-disk index is only queued. For a pending replica, the caller has to queue
+    /// that deletion if it needs one.
     pub(crate) fn remove_from_tiers(
         &self,
         id: &BlockId,
@@ -62,7 +62,7 @@ impl Core {
 
         let host_replica = self.detach_host_replica(&mut shard, handle);
         let nvme_replica = self.detach_nvme_replica(&mut shard, handle);
-        // Ends a pending write too, which has no replica to detach yet.
+        // Also cancels a pending write, which has no replica to detach yet.
         shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
         shard.complete_waiters(id, &Err(PutError::Removed));
         self.pins.lock().remove(id);
@@ -75,7 +75,7 @@ impl Core {
         if removed.nvme == NvmeReplica::Pending
             && let Some(nvme) = &self.nvme
         {
-            // A write that has not begun is cancelled, because its job would keep the block's slot allocated.
+            // A write that has not started is cancelled, because its job would keep the block's slot allocated.
             let cancelled_job = nvme.write_queue.lock().cancel(removed.version.generation);
             if let Some(job) = cancelled_job {
                 job.end(nvme);
@@ -96,8 +96,8 @@ impl Core {
         Some(removed)
     }
 
-    /// Takes the extents out of service that contain the record at `sector`. Returns false if the durability thread has
-    /// ended, as [`Core::fail_extent`] does.
+    /// Takes the extents that contain the record at `sector` out of service. Returns false if the durability thread has
+    /// exited, as [`Core::fail_extent`] does.
     pub(crate) fn fail_extents_of(&self, nvme: &NvmeTier, sector: u64) -> bool {
         let extents = nvme.space.lock().extents_of_record(sector);
         for extent in extents {
@@ -109,11 +109,11 @@ impl Core {
         true
     }
 
-    /// Takes an extent of the slabs out of service after an I/O error, and removes the NVMe replicas in it (INV-EIO). The
-    /// durability thread records the failure in the index on disk later.
+    /// Takes a slab extent out of service after an I/O error, and removes the NVMe replicas in it (INV-EIO). The durability
+    /// thread records the failure in the on-disk index later.
     ///
-    /// Returns false and changes nothing if the durability thread has ended, because the failure could not be
-    /// recorded. A closed store allocates no slots, and the next run verifies every record that it reads.
+    /// Returns false and changes nothing if the durability thread has exited, because the failure could not be recorded. A
+    /// closed store allocates no slots, and the next run verifies every record that it reads.
     pub(crate) fn fail_extent(&self, nvme: &NvmeTier, extent: u32) -> bool {
         {
             let mut space = nvme.space.lock();

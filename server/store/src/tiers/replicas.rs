@@ -1,4 +1,4 @@
-//! Adds replicas to a tier and removes them: in the index, the eviction queues and the slots.
+//! Adds and removes a tier's replicas, updating the index, the eviction queues and the slots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,11 @@ use crate::index::{
 };
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 
-/// Limit of lost parts that wait for the next put. Beyond it, the rest of a segment ages like any unused block.
+/// Maximum lost parts that can wait for the next put. Beyond this limit, a segment's remaining parts age like any unused
+/// block.
 const LOST_PARTS_MAX: usize = 4_096;
-/// Number of parts after which one put stops demoting, because clients choose the keys and their number of parts.
+/// Number of parts after which one put stops demoting. The limit is needed because clients choose the keys and their part
+/// counts.
 const DEMOTED_PARTS_MAX: usize = 64;
 
 /// A block in the arena that was removed from its index entry, and may still be in its eviction queue.
@@ -38,11 +40,11 @@ pub(super) struct DetachedNvmeReplica {
 }
 
 impl Core {
-    /// Adds `block` to the eviction queues of the arena, and wakes the calls that wait for a slot. Adds nothing if the
-    /// block is queued already, or is no longer the replica of `id` in the index.
+    /// Adds `block` to the arena eviction queues, and wakes the calls that wait for a slot. Adds nothing if the block is
+    /// already queued, or is no longer the replica of `id` in the index.
     ///
-    /// The call also demotes the rest of segments that have lost a part, and enforces the quotas if the arena is the last
-    /// tier.
+    /// The call also demotes the remaining parts of segments that have lost a part, and enforces the quotas if the arena is
+    /// the last tier.
     pub(crate) fn enqueue_host(&self, id: &BlockId, block: &Arc<HostBlock>) {
         self.demote_incomplete_segments();
 
@@ -69,7 +71,7 @@ impl Core {
         self.arena.space().lock().set_owner(block.slot().sector(), Some(handle.to_bits()));
         drop(shard);
 
-        // Quotas are enforced at once only in the last tier.
+        // Quotas are enforced immediately only in the last tier.
         if self.nvme.is_none() {
             let now_us = self.clock.now_us();
             evictor.enforce_quotas(now_us, &HostCandidates { core: self, now_us });
@@ -100,16 +102,16 @@ impl Core {
                 if entry.is_pinned() || shard.is_awaited(&entry.id()) {
                     return false;
                 }
-                // A write that has begun needs the memory, so only a waiting one can be cancelled.
+                // An in-flight write needs the memory, so only a waiting one can be cancelled.
                 let Some(nvme) = &self.nvme else { return false };
                 nvme.write_queue.lock().is_evictable(entry.generation(), now_us)
             }
         }
     }
 
-    /// Evicts a block from the arena and returns it. A write of the block that has not begun is cancelled. Returns `None`
-    /// if the block has to stay, as a held snapshot does until it is written. Leases do not prevent this eviction; the
-    /// slot becomes free with the last reference to the block.
+    /// Evicts a block from the arena and returns it. The block's write is cancelled if it has not started. Returns `None` if
+    /// the block has to stay, as a held snapshot does until it is written. Leases do not prevent this eviction; the slot is
+    /// freed when the last reference to the block is dropped.
     pub(crate) fn evict_host(
         &self,
         evictor: &mut Evictor,
@@ -143,7 +145,7 @@ impl Core {
         let mut cancelled_job = None;
         if entry.nvme() == NvmeReplica::Pending {
             let nvme = self.nvme.as_ref()?;
-            // The write may have begun since the check above. Then the block stays.
+            // The write may have started since the check above. Then the block stays.
             let job = nvme.write_queue.lock().cancel(version.generation)?;
             cancelled_job = Some(job);
             shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
@@ -182,7 +184,7 @@ impl Core {
     }
 
     /// Takes the arena replica out of an index entry and reports its removal. Returns `None` if the block is not in the
-    /// arena. The caller passes the result to [`Core::dequeue_host`], which needs no lock of the shard.
+    /// arena. The caller passes the result to [`Core::dequeue_host`], which needs no shard lock.
     pub(super) fn detach_host_replica(
         &self,
         shard: &mut Shard,
@@ -195,7 +197,7 @@ impl Core {
         Some(DetachedHostReplica { block, queued })
     }
 
-    /// Removes a block that the index no longer names from the eviction queues of the arena, if it is queued.
+    /// Removes a block from the arena eviction queues, if it is queued. The index must no longer reference the block.
     pub(super) fn dequeue_host(
         &self,
         evictor: &mut Evictor,
@@ -209,8 +211,8 @@ impl Core {
         }
     }
 
-    /// Makes the durable record at `sector` the NVMe replica of its block, and acknowledges the puts that wait for it.
-    /// Then evicts blocks of namespaces that exceed their quotas.
+    /// Makes the durable record at `sector` its block's NVMe replica, and acknowledges the puts that wait for it. Then evicts
+    /// blocks from namespaces that exceed their quotas.
     ///
     /// Returns false if the index no longer expects this write, or if the record's extent is out of service. The caller
     /// must then release the record's sectors.
@@ -239,8 +241,8 @@ impl Core {
         true
     }
 
-    /// Adds the durable replica of a block to the eviction queues of NVMe, and makes the block the owner of its record in
-    /// the space map. Does nothing if the block has no durable replica.
+    /// Adds a block's durable replica to the NVMe eviction queues, and makes the block its record's owner in the space map.
+    /// Does nothing if the block has no durable replica.
     pub(crate) fn enqueue_nvme(
         &self,
         nvme: &NvmeTier,
@@ -272,8 +274,8 @@ impl Core {
         true
     }
 
-    /// Sets the retention of a block if it still has this `version`, and moves the block to the eviction queues of its
-    /// new priority. Also queues the change for the index on disk, and reorders a write that waits.
+    /// Sets a block's retention if it still has this `version`, and moves the block to the eviction queues for its new
+    /// priority. Also queues the change for the on-disk index, and reorders any waiting write.
     pub(crate) fn change_retention(&self, version: &BlockVersion, new_retention: &BlockRetention) {
         let nvme_replica = self.update_and_requeue(&version.id, |entry| {
             if entry.generation() != version.generation {
@@ -310,8 +312,8 @@ impl Core {
         self.arena.notify_waiters();
     }
 
-    /// Scales the quotas of the NVMe tier down to the size of the arena. Without quotas there, a busy
-    /// namespace would displace all others from the arena.
+    /// Scales the NVMe tier's quotas down to the arena size. Without quotas there, a busy namespace would displace all others
+    /// from the arena.
     fn scale_quotas_to_arena(
         &self,
         nvme: &NvmeTier,
@@ -327,9 +329,9 @@ impl Core {
         host_quotas
     }
 
-    /// Marks a block as no longer needed, so that each tier evicts it before the other blocks of its priority. A raised
-    /// priority ends. A use later than `at` cancels the demotion, but does not restore the priority.
-    /// Returns false if no tier holds the block.
+    /// Marks a block as no longer needed, so that each tier evicts it before the other blocks with its priority. A raised
+    /// priority is dropped. A use later than `at` cancels the demotion, but does not restore the priority. Returns false if
+    /// no tier holds the block.
     pub(crate) fn demote(&self, id: &BlockId, at: Tick) -> bool {
         let changed = self.requeue(id, |entry, host| {
             // Uses on other nodes arrive late. Those from before the demotion must not cancel it.
@@ -409,9 +411,9 @@ impl Core {
         }
     }
 
-    /// Demotes the remaining parts of segments that have lost a part, because an engine can use a segment only with all
-    /// its parts. An eviction only lists the lost part in `lost_parts`, because it holds the lock of the eviction queues
-    /// that a demotion needs. One call examines about [`DEMOTED_PARTS_MAX`] parts.
+    /// Demotes the remaining parts of segments that have lost a part, because an engine can use a segment only with all its
+    /// parts. An eviction only lists the lost part in `lost_parts`, because it holds the eviction queue lock that a demotion
+    /// needs. One call examines about [`DEMOTED_PARTS_MAX`] parts.
     fn demote_incomplete_segments(&self) {
         let mut examined_count = 0;
         let mut undecided = Vec::new();
@@ -460,9 +462,9 @@ impl Core {
         self.requeue(id, |entry, _| change(entry))
     }
 
-    /// Applies `change` to the index entry of a block and to its replica in the arena, and moves the block to the
-    /// matching eviction queues of both tiers. `change` returns whether it has changed anything. Returns the state of the
-    /// NVMe replica, or `None` if the block is not stored or was not changed.
+    /// Applies `change` to a block's index entry and arena replica, and moves the block to the matching eviction queues in
+    /// both tiers. `change` returns whether it has changed anything. Returns the NVMe replica state, or `None` if the block
+    /// is not stored or was not changed.
     fn requeue(
         &self,
         id: &BlockId,
@@ -510,8 +512,7 @@ impl Core {
     }
 
     /// Records that a block will not be written to NVMe, and sends `result` to the puts that wait for its durability. The
-    /// block stays in the arena and becomes a candidate for eviction. Does nothing if the index no longer expects the
-    /// write.
+    /// block stays in the arena and becomes an eviction candidate. Does nothing if the index no longer expects the write.
     pub(crate) fn give_up_writing(
         &self,
         version: &BlockVersion,
@@ -527,8 +528,8 @@ impl Core {
         self.enqueue_host(&version.id, block);
     }
 
-    /// Removes the NVMe replica of a block and frees its sectors. Returns false and changes nothing unless the block
-    /// still has this `version` and its record still begins at `sector`.
+    /// Removes a block's NVMe replica and frees its sectors. Returns false and changes nothing unless the block still has
+    /// this `version` and its record still starts at `sector`.
     pub(crate) fn remove_nvme_replica(
         &self,
         nvme: &NvmeTier,
@@ -588,7 +589,7 @@ impl Core {
         Some(DetachedNvmeReplica { sector, queued })
     }
 
-    /// Removes a replica that the index no longer names from the eviction queues of NVMe. Its slot stays allocated.
+    /// Removes a replica that the index no longer references from the NVMe eviction queues. Its slot stays allocated.
     pub(super) fn dequeue_nvme(
         &self,
         nvme: &NvmeTier,
@@ -630,9 +631,9 @@ impl Core {
         shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
     }
 
-    /// Frees the sectors of a replica that has left the index in memory, and queues its deletion from the index on disk.
-    /// The sectors may be reused before that deletion is durable. After a crash, a reader then finds the footer of
-    /// another record and reports a miss (INV-FENCE).
+    /// Frees the sectors of a replica that has left the in-memory index, and queues its deletion from the on-disk index. The
+    /// sectors may be reused before that deletion is durable. After a crash, a reader then finds another record's footer and
+    /// reports a miss (INV-FENCE).
     pub(crate) fn release_nvme_slot(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) {
         // Queued before the slot is free, so the deletion is committed no later than the next record of the
         // slot.
@@ -648,7 +649,7 @@ fn queued_in_arena(entry: &IndexEntry, host: Option<&HostBlock>) -> Option<Queue
     Some(entry.queued(LocalTier::Host, host.queue_position()))
 }
 
-/// Evicts the blocks of a tier that exceed the quotas of their namespaces.
+/// Evicts a tier's blocks that exceed their namespace quotas.
 fn evict_above_quotas(evictor: &Mutex<Evictor>, now_us: u64, blocks: &impl EvictableBlocks) {
     loop {
         // The lock is released after each batch, so that other calls can evict blocks in between.

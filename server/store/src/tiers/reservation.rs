@@ -1,8 +1,9 @@
-//! Reserves slots of the arena for payloads: free space, the space of evicted blocks, or a window that was drained.
+//! Reserves arena slots for payloads, from free space, evicted blocks' space, or a drained window.
 //!
-//! Leased blocks keep their space, so a long payload might never find enough of it in one place. When a call waits for a
-//! slot, a window of adjacent sectors is therefore reserved. Its blocks leave the arena, and their leases stay valid. When
-//! the last lease, put and write in the window has ended, it serves the waiting call. One window is drained at a time.
+//! Leased blocks keep their space, so a long payload might never find enough contiguous space. When a call waits for a slot,
+//! a window of adjacent sectors is therefore reserved. The window's blocks leave the arena, and their leases stay valid. When
+//! the last lease, put and write in the window has finished, the window goes to the waiting call. One window is drained at a
+//! time.
 
 use std::time::Instant;
 
@@ -23,7 +24,7 @@ const EVICTION_ATTEMPTS_MAX: usize = 16;
 enum DrainCost {
     /// The eviction of a block.
     Eviction(WindowCost),
-    /// The wait for a put, a read or a write that uses the record. That may take longer than the end of a lease.
+    /// The wait for a put, a read or a write that uses the record. This may take longer than waiting for a lease.
     Transfer,
 }
 
@@ -73,13 +74,14 @@ impl Core {
         self.drain_window_for(payload_len, sectors).map(Ok)
     }
 
-    /// Returns when a call that waits for a slot should try again without being notified, or `None` if there is no such
-    /// time. Blocks become evictable without a notification when a pin ends, and when the disk has been behind for so
-    /// long that unwritten blocks may be evicted. The call's last attempt began at `attempted_us`.
+    /// Returns when a call that waits for a slot should retry without being notified, or `None` if there is no such time.
+    /// Blocks become evictable without a notification when a pin expires, and when the disk has been behind for so long that
+    /// unwritten blocks may be evicted. The call's last attempt started at `attempted_us`.
     fn next_evictable_at(&self, attempted_us: u64) -> Option<Instant> {
         let pin_ends_us = self.pins.lock().next_expiry_us();
         let disk_behind_us = self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
-        // If the attempt began after that time, it has tried those blocks, and the next write that ends notifies the call.
+        // If the attempt started after that time, it has tried those blocks, and the next write that completes notifies the
+        // call.
         let disk_behind_us = disk_behind_us.filter(|at_us| *at_us > attempted_us);
         let earliest_us = [pin_ends_us, disk_behind_us].into_iter().flatten().min()?;
         Some(self.clock.instant_of(earliest_us))
@@ -100,7 +102,7 @@ impl Core {
     pub(crate) fn try_reserve(&self, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         // In a full arena, the slot would lie on whichever NUMA node had the last victim. So blocks are evicted until the
-        // caller's own node has space. A store without an NVMe tier skips this, because the extra evictions would lose
+        // caller's local NUMA node has space. A store without an NVMe tier skips this, because the extra evictions would lose
         // blocks.
         if self.nvme.is_some() && self.arena.needs_local_space(sectors) {
             let now_us = self.clock.now_us();
@@ -128,9 +130,9 @@ impl Core {
         None
     }
 
-    /// Reserves a window of `sectors` adjacent sectors if none is reserved yet, and evicts its blocks, leased ones
-    /// included. Returns the window as a slot once all its records are released, and `None` until then. The caller must
-    /// be in the wait queue for this length, because the reservation ends when that queue becomes empty.
+    /// Reserves a window of `sectors` adjacent sectors if none is reserved yet, and evicts its blocks, leased ones included.
+    /// Returns the window as a slot once all its records are released, and `None` until then. The caller must be in the wait
+    /// queue for this length, because the reservation is released when that queue becomes empty.
     fn drain_window_for(&self, payload_len: usize, sectors: u32) -> Option<SlotMut> {
         let mut evictor = self.host_evictor.lock();
         let now_us = self.clock.now_us();
@@ -143,11 +145,11 @@ impl Core {
         self.arena.allocate_reserved(payload_len)
     }
 
-    /// Reserves the cheapest window of `sectors` unless a window is reserved already, and returns the blocks that are
-    /// still in the reserved window. Returns `None` if every window has a block that must stay, or if the reserved window
-    /// has another length.
+    /// Reserves the cheapest window of `sectors` unless a window is already reserved, and returns the blocks that are still
+    /// in the reserved window. Returns `None` if every window has a block that must stay, or if the reserved window has a
+    /// different length.
     ///
-    /// The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
+    /// The caller has locked the arena eviction queues, so no block is removed meanwhile.
     fn reserve_window(&self, evictor: &Evictor, sectors: u32, now_us: u64) -> Option<Vec<EntryHandle>> {
         let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {
@@ -164,9 +166,9 @@ impl Core {
         Some(owners.map(EntryHandle::from_bits).collect())
     }
 
-    /// Returns the cost of freeing one record of the arena for a window. `owner` is the handle of the record's block; a
-    /// record without one is in use by a put, a read or a write. Returns `None` if the block is pinned and only in the
-    /// arena, or if its shard is locked. The caller holds the lock of the space map, and so must not wait for a shard.
+    /// Returns the cost of freeing one arena record for a window. `owner` is the record's block handle; a record without one
+    /// is in use by a put, a read or a write. Returns `None` if the block is pinned and only in the arena, or if its shard is
+    /// locked. The caller holds the space map lock, and so must not wait for a shard.
     fn drain_cost(&self, evictor: &Evictor, owner: Option<u32>, now_us: u64) -> Option<DrainCost> {
         let Some(owner) = owner else { return Some(DrainCost::Transfer) };
         let block = EntryHandle::from_bits(owner);

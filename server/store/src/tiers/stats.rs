@@ -1,4 +1,4 @@
-//! The counters of a store.
+//! Store counters.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::index::{NamespaceStats, Shard};
 /// pauses of agent sessions.
 const DISPLACED_IDLE_US_MAX: u64 = 3_600_000_000;
 
-/// A snapshot of a store's counters. Counters of events start at zero when the store opens.
+/// A snapshot of a store's counters. Event counters start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
     /// Size of the arena.
@@ -29,9 +29,9 @@ pub struct StoreStats {
     pub nvme_used_bytes: u64,
     /// Blocks readable from NVMe.
     pub nvme_blocks: u64,
-    /// Gets answered from the arena.
+    /// Gets served from the arena.
     pub gets_host: u64,
-    /// Gets answered from NVMe.
+    /// Gets served from NVMe.
     pub gets_nvme: u64,
     /// Gets that found no readable block.
     pub gets_missed: u64,
@@ -86,7 +86,7 @@ pub struct StoreStats {
     pub hidden_blocks: u64,
     /// Blocks that have lost their records with a failed extent, or because a drive has returned without them.
     pub lost_blocks: u64,
-    /// Payload bytes of the end-of-prompt snapshots that stay in memory until they have lasted.
+    /// Payload bytes in end-of-prompt snapshots that are held in memory until their write is due.
     pub held_snapshot_bytes: u64,
 }
 
@@ -134,17 +134,17 @@ pub(crate) struct StoreCounters {
     pub(crate) growth_failures: Counter,
     pub(crate) unwritten_blocks: Counter,
     pub(crate) retentions_over_budget: Counter,
-    /// Payload bytes of new blocks, without moved blocks and copies of popular ones.
+    /// Payload bytes in new blocks, excluding moved blocks and popular-block copies.
     pub(crate) own_put_bytes: Counter,
-    /// Payload bytes of the new blocks of clients.
+    /// Payload bytes in new blocks from clients.
     pub(crate) client_put_bytes: Counter,
-    /// The id of the namespace of the latest new block.
+    /// The newest block's namespace id.
     pub(crate) latest_writer: Counter,
     pub(crate) hidden_blocks: Counter,
     pub(crate) lost_blocks: Counter,
     /// Evictions from the last tier for space.
     pub(crate) evictions_for_space: Counter,
-    /// The sum of the times for which the blocks of `evictions_for_space` had been unused.
+    /// Total idle time of the blocks counted in `evictions_for_space`.
     pub(crate) evicted_idle_ms: Counter,
     /// The time of the latest eviction for space.
     pub(crate) full_at_us: Counter,
@@ -180,7 +180,7 @@ impl Core {
         totals
     }
 
-    /// Counts a block that leaves the store for lack of space as displaced, if it was used recently and another namespace is
+    /// Counts a block that is evicted from the store for space as displaced, if it was used recently and another namespace is
     /// writing.
     pub(super) fn count_displacement(&self, shard: &mut Shard, handle: EntryHandle) {
         let entry = shard.entry(handle);

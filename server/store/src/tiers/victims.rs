@@ -1,4 +1,4 @@
-//! The blocks of each tier as candidates for eviction.
+//! Each tier's blocks as eviction candidates.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -123,11 +123,11 @@ fn is_leased(host: &HostBlock) -> bool {
     host.is_leased()
 }
 
-/// The mistake of the planted bug `SlotReusedUnderLease`: frees the slot of an evicted block that is still leased.
+/// Implements the planted bug `SlotReusedUnderLease`: frees an evicted block's slot while it is still leased.
 fn release_despite_lease(core: &Core, host: &Arc<HostBlock>) {
     if host.is_leased() {
         core.arena.space().lock().release(host.slot().sector());
-        // The end of the lease must not release the slot again.
+        // Dropping the lease must not release the slot again.
         std::mem::forget(Arc::clone(host));
     }
 }
@@ -196,8 +196,8 @@ impl EvictableBlocks for NvmeCandidates<'_> {
     }
 }
 
-/// Describes a block at `queue_position` to the eviction queues. The result says that the block can be evicted; a caller
-/// that knows of a lease or a pin overrides `is_free`.
+/// Describes a block at `queue_position` to the eviction queues. The result marks the block as evictable; a caller that knows
+/// about a lease or a pin overrides `is_free`.
 pub(crate) fn candidate_state(entry: &IndexEntry, queue_position: QueuePosition) -> CandidateState {
     CandidateState { used_at: entry.used_at, queue_position, depth: entry.depth(), is_free: true }
 }
@@ -213,7 +213,7 @@ pub(crate) fn block_value(entry: &IndexEntry, tier: LocalTier, queue_position: Q
     }
 }
 
-/// Ends the raised priority of a block because of the budget, and counts that.
+/// Drops a block's raised priority to stay within the budget, and counts the event.
 fn end_raised_priority(core: &Core, block: EntryHandle) {
     let mut shard = core.index.shard_of(block);
     shard.entry_mut(block).end_raised_priority();

@@ -44,7 +44,8 @@ impl Writer {
         let core = &self.core;
         let count_refusal = &mut || core.counters.growth_failures.add(1);
 
-        // The slab whose turn it is grows even if another one has free space, so that records stay striped over all slabs.
+        // The next slab in the rotation grows even if another slab has free space, so that records stay striped across all
+        // slabs.
         if let Some(new_extent) = nvme.grow_next_stripe(sectors, core.clock.now_us(), count_refusal) {
             self.next_batch.set_extent(new_extent);
         }

@@ -1,4 +1,4 @@
-//! Changes of the index on disk that are committed together.
+//! On-disk index changes that are committed together.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use crate::nvme::format::{BlockEntry, ExtentEntry};
 use crate::tiers::Core;
 use crate::tiers::nvme::write::{RecordWrite, block_entry};
 
-/// Maximum number of deletions that are kept while the index refuses them. A replica whose deletion is
-/// dropped may be back after the next start; the footer of its record then shows that it is stale.
+/// Maximum number of deletions that are kept while the index refuses them. A replica whose deletion is dropped may reappear
+/// after a restart; its record footer then shows that it is stale.
 const DELETES_KEPT_MAX: usize = 4_096;
 /// Number of deletions without a waiting call that cause a commit.
 const DEFERRED_DELETES_MAX: usize = 1_024;
@@ -31,21 +31,21 @@ pub(super) struct Batch {
     rank_changes: FxHashMap<BlockId, BlockVersion>,
     /// Changed extents, keyed by extent number, so that the batch has at most one entry for each extent.
     extents: BTreeMap<u32, ExtentEntry>,
-    /// True if one of the extents was taken out of service.
+    /// True if any extent was taken out of service.
     has_failed_extents: bool,
-    /// The end of a new reservation of generations.
+    /// The upper bound of a new generation reservation.
     pub(super) generations_until: Option<u64>,
     /// True if the batch is committed even without other changes, because each commit records its time.
     pub(super) saves_clock: bool,
 }
 
 impl Batch {
-    /// True if there is nothing to commit and no call to answer.
+    /// True if there is nothing to commit and no call to notify.
     pub(super) fn is_empty(&self) -> bool {
         self.waiters.is_empty() && self.has_no_changes()
     }
 
-    /// True if there is nothing to commit. Calls may still wait for an answer.
+    /// True if there is nothing to commit. Calls may still be waiting for a response.
     pub(super) fn has_no_changes(&self) -> bool {
         self.deletes.is_empty()
             && self.records.is_empty()
@@ -61,7 +61,7 @@ impl Batch {
         !self.records.is_empty() || !self.waiters.is_empty() || self.generations_until.is_some()
     }
 
-    /// True if the commit must start at once, because something waits for it or because it records a failed extent.
+    /// True if the commit must start immediately, because something waits for it or because it records a failed extent.
     pub(super) fn is_urgent(&self) -> bool {
         self.has_waiters() || self.has_failed_extents
     }
@@ -95,7 +95,7 @@ impl Batch {
         self.rank_changes.len()
     }
 
-    /// Records the state of an extent, in place of any earlier one.
+    /// Records an extent's state, replacing any earlier state.
     pub(super) fn set_extent(&mut self, entry: ExtentEntry) {
         if entry.failed {
             self.has_failed_extents = true;
@@ -103,8 +103,8 @@ impl Batch {
         self.extents.insert(entry.extent, entry);
     }
 
-    /// Converts the batch to one commit of the index on disk. The entries of blocks are taken from the index in memory,
-    /// so that they have their current state.
+    /// Converts the batch to one on-disk index commit. Block entries are taken from the in-memory index, so that they reflect
+    /// the current state.
     pub(super) fn changes(&self, core: &Core) -> DiskIndexChanges {
         // The commit records its time, from which the ages of blocks continue after a restart (INV-RANK).
         let commit_time = core.nvme.as_ref().map(|nvme| nvme.saved_time.now(&core.clock));
@@ -145,8 +145,8 @@ impl Batch {
         }
     }
 
-    /// Takes over the deletions and the extents of an earlier batch that the index has refused, so that the next commit
-    /// retries them.
+    /// Takes over the deletions and extents from an earlier batch that the index rejected, so that the next commit retries
+    /// them.
     ///
     /// The number of kept deletions is limited, but all extents are kept. Without its entry, an extent would lose its
     /// records at the next start, and a failed extent would be back in service.
@@ -171,8 +171,7 @@ fn has_durable_replica(core: &Core, id: &BlockId) -> bool {
     shard.get(id).is_some_and(|entry| entry.record_sector().is_some())
 }
 
-/// Builds the current entry of a block for the index on disk. Returns `None` if the block no longer has this `version` or
-/// is not durable.
+/// Builds a block's current on-disk index entry. Returns `None` if the block no longer has this `version` or is not durable.
 fn durable_entry(core: &Core, version: &BlockVersion) -> Option<BlockEntry> {
     let mut shard = core.index.shard(&version.id);
     let entry = shard.entry_of_version(version)?;

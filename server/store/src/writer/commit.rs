@@ -1,4 +1,4 @@
-//! Commits of the index on disk: when they start, what they contain, and how results are handled.
+//! On-disk index commits: when they start, what they contain, and how results are handled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -52,7 +52,7 @@ impl Writer {
 
         let mailbox = Arc::clone(&nvme.mailbox);
         let done = move |result| {
-            // This thread reads its mailbox until every commit has ended.
+            // This thread reads its mailbox until every commit has completed.
             let _ = mailbox.send(WriterMessage::Committed(result));
         };
         self.commits.submit(changes, Box::new(done));
@@ -81,9 +81,8 @@ impl Writer {
         }
     }
 
-    /// Handles a commit that has failed, whose changes may or may not be on disk. The writes of its blocks are given up,
-    /// and the calls that wait for it are dropped without an answer. Its deletions and extents are kept for the next
-    /// commit.
+    /// Handles a failed commit, whose changes may or may not be on disk. Its blocks' writes are abandoned, and the calls that
+    /// wait for it are dropped without a response. Its deletions and extents are kept for the next commit.
     fn handle_refused_commit(&mut self, nvme: &NvmeTier, mut batch: Batch, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         self.may_commit = false;
@@ -109,9 +108,8 @@ impl Writer {
         self.next_batch.merge_refused(batch);
     }
 
-    /// Drops the changes of a failed commit if the store is stopping, because the thread could not end while they are
-    /// queued. They are kept while writes are pending, because the records of those writes need the entries of their
-    /// extents.
+    /// Drops a failed commit's changes if the store is stopping, because the thread cannot exit while they are queued. The
+    /// changes are kept while writes are pending, because those writes' records need their extent entries.
     pub(super) fn drop_refused_changes(&mut self, nvme: &NvmeTier) {
         let was_refused = !self.may_commit && self.committing.is_none();
         if self.is_stopping && was_refused && nvme.pending_writes.lock().len() == 0 {

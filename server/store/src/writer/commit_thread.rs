@@ -1,5 +1,5 @@
-//! The thread that commits changes of the index, one batch after the other. A synced write to RocksDB is too
-//! slow for the durability thread.
+//! The thread that commits index changes, one batch at a time. A synced write to RocksDB is too slow for the durability
+//! thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -73,7 +73,7 @@ impl Drop for CommitCallback {
 impl CommitQueue for CommitThread {
     fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback) {
         let queue = self.queue.as_ref().expect("the queue exists until the thread is dropped");
-        // If the thread has ended, the dropped callback reports that.
+        // If the thread has exited, the dropped callback reports that.
         let _ = queue.send(QueuedCommit { changes, callback: CommitCallback(Some(done)) });
     }
 
@@ -86,7 +86,7 @@ impl CommitQueue for CommitThread {
 
 impl Drop for CommitThread {
     fn drop(&mut self) {
-        // The thread ends when its queue is closed.
+        // The thread exits when its queue is closed.
         self.queue = None;
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()

@@ -1,4 +1,4 @@
-//! Compressed records of the blocks that are written to NVMe.
+//! Record compression for blocks that are written to NVMe.
 
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
-//! Takes the extents of a drive out of service, and returns them.
+//! Takes a drive's extents out of service, and returns them to service.
 
 use super::Writer;
 use crate::tiers::NvmeTier;
 
 impl Writer {
-    /// Takes the extents of a failed drive out of service, and hides their replicas.
+    /// Takes a failed drive's extents out of service and hides their replicas.
     pub(super) fn hide_drive(&mut self, nvme: &NvmeTier, slab: usize) {
         nvme.volume.set_online(slab, false);
         for extent in nvme.volume.extents_of(slab) {

@@ -1,8 +1,8 @@
-//! The durability thread. It allocates slots for blocks, and commits to the index on disk where blocks are.
+//! The durability thread. It allocates slots for blocks and commits block locations to the on-disk index.
 //!
-//! A block is written from its slot in the arena to the device, which reports when the record is durable. The next commit
-//! of the index on disk names the record. Only then is the block published: the index in memory names it, its delta is
-//! queued, and its put returns (INV-ACK, INV-PUBLISH). Commits run on another thread, one at a time.
+//! A block is written from its arena slot to the device, which reports when the record is durable. The next on-disk index
+//! commit references the record. Only then is the block published: the in-memory index references it, its delta is queued,
+//! and its put returns (INV-ACK, INV-PUBLISH). Commits run on another thread, one at a time.
 
 mod allocate;
 mod batch;
@@ -31,8 +31,8 @@ use crate::tiers::{Core, NvmeTier};
 
 /// Maximum number of slots to which the writer tries to write one block. After that, the block stays only in the arena.
 const ATTEMPTS_MAX: u32 = 3;
-/// A commit takes the changed ranks of no further shard once it has this number of them, because durable puts wait for
-/// the same commit.
+/// Once a commit has this many changed eviction ranks, it takes none from further shards, because durable puts wait for the
+/// same commit.
 const RANKS_PER_COMMIT: usize = 8_192;
 
 /// The state of the durability thread.
@@ -53,14 +53,14 @@ pub(crate) struct Writer {
     /// False after a refused commit, until another message has arrived.
     may_commit: bool,
     flushes: Vec<PendingFlush>,
-    /// Number of shards of the index whose changed ranks are still to be saved.
+    /// Number of index shards whose changed eviction ranks have not been saved yet.
     shards_to_save: usize,
     /// The shard whose changed ranks are saved next.
     next_shard: usize,
     is_stopping: bool,
 }
 
-/// A call that waits until all earlier writes have ended.
+/// A call that waits until all earlier writes have finished.
 struct PendingFlush {
     /// The number of the first write for which the call does not wait.
     first_later_write: u64,
@@ -86,7 +86,7 @@ impl Writer {
         }
     }
 
-    /// Handles messages until the store stops and all work has ended.
+    /// Handles messages until the store stops and all work has finished.
     pub(crate) fn run(mut self) {
         let core = Arc::clone(&self.core);
         let nvme = nvme_tier(&core);
@@ -118,8 +118,8 @@ impl Writer {
         format!("{writes} writes, {backlog} without a slot, commits {commits}")
     }
 
-    /// Performs one round of the durability thread: handles the queued messages, and starts the writes and
-    /// the commit that are due. Does not wait for any of them; their results arrive as messages.
+    /// Runs one iteration of the durability thread: handles the queued messages, and starts the writes and the commit that
+    /// are due. Does not wait for them; their results arrive as messages.
     pub(crate) fn run_once(&mut self) {
         let core = Arc::clone(&self.core);
         let nvme = nvme_tier(&core);
@@ -218,9 +218,8 @@ impl Writer {
         }
     }
 
-    /// Continues a requested save of the ranks: adds the changed ranks of further shards to the next commit, until that
-    /// commit has [`RANKS_PER_COMMIT`] of them. A stopping store has no such limit, because no later commit would take
-    /// the rest.
+    /// Continues a requested eviction rank save: adds further shards' changed ranks to the next commit, until that commit has
+    /// [`RANKS_PER_COMMIT`] ranks. A stopping store has no such limit, because no later commit would take the rest.
     fn collect_changed_ranks(&mut self) {
         while self.shards_to_save > 0 {
             if !self.is_stopping && self.next_batch.rank_change_count() >= RANKS_PER_COMMIT {
@@ -235,8 +234,8 @@ impl Writer {
         }
     }
 
-    /// Allocates sectors for the blocks of the backlog in order, and starts their writes. If a block finds no space, it
-    /// waits at the head of the backlog while work in flight may still free some. Otherwise its write is given up.
+    /// Allocates sectors for the backlog's blocks in order, and starts their writes. If a block finds no space, it waits at
+    /// the head of the backlog while in-flight work may still free some. Otherwise its write is abandoned.
     fn start_writes(&mut self, nvme: &NvmeTier) {
         while let Some(mut job) = self.backlog.pop_front() {
             if !job.is_wanted(&self.core) {
@@ -266,8 +265,8 @@ impl Writer {
         compressed.unwrap_or_else(|| Arc::clone(block))
     }
 
-    /// True if the job that was just taken from the backlog may get a slot once the work in flight has ended. Blocks that
-    /// are being written or committed can then be evicted.
+    /// True if the job that was just taken from the backlog may get a slot once in-flight work has finished. Blocks that are
+    /// being written or committed can then be evicted.
     fn expects_free_space(&self, nvme: &NvmeTier) -> bool {
         // The write queue also counts the jobs without a slot as in flight.
         let jobs_without_slot = self.backlog.len() + 1;
@@ -307,9 +306,8 @@ impl Writer {
         }
     }
 
-    /// Handles a failed write or sync, whose bytes never count as written (INV-EIO). A full file system pauses the growth
-    /// of the slab, and an error of the device takes the record's extents out of service. The block may then be written
-    /// elsewhere.
+    /// Handles a failed write or sync, whose bytes never count as written (INV-EIO). A full file system pauses slab growth,
+    /// and a device error takes the record's extents out of service. The block may then be written elsewhere.
     fn handle_failed_write(&mut self, nvme: &NvmeTier, record: RecordWrite, error: &io::Error) {
         self.core.counters.io_errors.add(1);
         match error.raw_os_error() {
@@ -329,7 +327,7 @@ impl Writer {
         self.discard_record(nvme, record);
     }
 
-    /// Notifies the flushes whose writes have all ended.
+    /// Notifies the flushes whose writes have all finished.
     fn answer_flushes(&mut self, nvme: &NvmeTier) {
         if self.flushes.is_empty() {
             return;
@@ -368,7 +366,7 @@ fn is_device_stopped(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotConnected
 }
 
-/// Closes the mailbox when the thread ends, even after a panic, so that later messages fail at once.
+/// Closes the mailbox when the thread exits, even after a panic, so that later messages fail immediately.
 struct CloseOnExit<'a> {
     core: &'a Core,
     nvme: &'a NvmeTier,

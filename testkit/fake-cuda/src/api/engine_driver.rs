@@ -1,4 +1,4 @@
-//! The functions of the driver API that only PyTorch and vLLM need, except those for memory.
+//! The driver API functions that only PyTorch and vLLM need, except memory functions.
 
 use std::ffi::{c_char, c_int, c_uint};
 

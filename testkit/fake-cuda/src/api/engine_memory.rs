@@ -1,7 +1,7 @@
-//! The memory of an engine: PyTorch's allocations and copies, and the virtual memory in which vLLM keeps its cache.
+//! Engine memory: PyTorch's allocations and copies, and the virtual memory in which vLLM keeps its cache.
 //!
-//! An engine takes all memory of a device, which is far more than the host has. So this memory is counted in full, but
-//! the host provides only the pages that are written. Access to addresses that are only reserved ends the process.
+//! An engine takes all device memory, which is far more than the host has. So this memory is counted in full, but the host
+//! provides only the pages that are written. Accessing an address that is only reserved terminates the process.
 
 use std::ffi::{c_int, c_uint, c_void};
 use std::ptr;
@@ -124,8 +124,8 @@ pub unsafe extern "C" fn cudaPointerGetAttributes(attributes: *mut PointerAttrib
     SUCCESS
 }
 
-/// Queues a copy to or from the host, as the driver's functions do. A copy within the device runs at once, after the
-/// earlier operations of its stream.
+/// Queues a copy to or from the host, as the driver's functions do. A copy within the device runs immediately, after the
+/// earlier operations in its stream.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cudaMemcpyAsync(to: u64, from: u64, len: usize, kind: c_int, stream: usize) -> u32 {
     const HOST_TO_DEVICE: c_int = 1;
@@ -142,7 +142,7 @@ pub unsafe extern "C" fn cudaMemcpyAsync(to: u64, from: u64, len: usize, kind: c
     }
 }
 
-/// Fills memory at once, after the earlier operations of the stream.
+/// Fills memory immediately, after the earlier operations in the stream.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cudaMemsetAsync(address: u64, value: c_int, len: usize, stream: usize) -> u32 {
     enter_context();

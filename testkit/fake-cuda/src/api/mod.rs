@@ -1,4 +1,4 @@
-//! The functions of the CUDA driver API that the fabric calls. The submodules add those that an engine calls.
+//! The CUDA driver API functions that the fabric calls. The submodules add those that an engine calls.
 //!
 //! *Source*: the CUDA Driver API reference.
 #![allow(missing_docs, non_snake_case, reason = "the functions have the names of the driver API")]
@@ -32,7 +32,7 @@ use crate::device::{
 };
 use crate::{BlockedTime, DriverFault};
 
-/// The handle of a device's context is this number plus the number of the device.
+/// A device's context handle is this value plus the device number.
 const FIRST_CONTEXT: usize = 0xc0de;
 /// `CU_STREAM_CAPTURE_MODE_RELAXED`: a thread in this mode may call the driver while another thread captures a graph.
 const RELAXED: u32 = 2;
@@ -94,15 +94,15 @@ pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument:
     0
 }
 
-/// Declares `len` bytes of host memory at `address` to be memory of `device`, so that a test can pass a tensor on the CPU
-/// as one on a GPU.
+/// Declares `len` bytes of host memory at `address` to be memory on `device`, so that a test can pass a CPU tensor as a GPU
+/// tensor.
 #[unsafe(no_mangle)]
 pub extern "C" fn hearth_fake_cuda_adopt(device: usize, address: u64, len: usize) {
     Driver::lock().memories.insert(address, Memory { device, len, kind: MemoryKind::Adopted });
 }
 
-/// Queues a write of `len` bytes from `from` to the device address `to`, in the default stream of the first device. The
-/// bytes are copied at once, but the write runs only when a thread waits for the device.
+/// Queues a write of `len` bytes from `from` to the device address `to`, in the first device's default stream. The bytes are
+/// copied immediately, but the write runs only when a thread waits for the device.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: usize) {
     let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
@@ -564,7 +564,7 @@ pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(to: u64, from: *const u8, len: usi
         let kind = if driver.memories.is_pinned(address) {
             OperationKind::Copy { to, from: address, len }
         } else {
-            // A copy from memory that is not pinned takes the bytes at once, so the caller may reuse that memory.
+            // A copy from pageable memory reads the bytes immediately, so the caller may reuse that memory.
             driver.pay_for_pageable_copy(len);
             let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
             OperationKind::Write { to, bytes }

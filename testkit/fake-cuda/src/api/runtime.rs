@@ -1,6 +1,6 @@
-//! The devices, streams, events and kernels of the CUDA runtime API, for a process that preloads this library.
+//! The CUDA runtime API for devices, streams, events and kernels, for a process that preloads this library.
 //!
-//! Streams and events are those of the driver. Kernels do nothing. A function that is missing here reaches the real
+//! Streams and events are shared with the driver. Kernels do nothing. A function that is missing here reaches the real
 //! runtime, which finds no usable driver and returns an error.
 //!
 //! *Source*: the CUDA Runtime API reference, and `driver_types.h` of CUDA 13.
@@ -78,7 +78,7 @@ pub unsafe extern "C" fn cudaGetDeviceCount(count: *mut c_int) -> u32 {
     SUCCESS
 }
 
-/// Writes the fields of a `cudaDeviceProp` that the engines read. The limits are those of an H100.
+/// Writes the `cudaDeviceProp` fields that the engines read. The limits match an H100.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cudaGetDeviceProperties(properties: *mut [u8; 1_008], _: c_int) -> u32 {
     let driver = Driver::lock();
@@ -123,8 +123,8 @@ pub extern "C" fn cudaDeviceSynchronize() -> u32 {
     in_context(Driver::synchronize_device)
 }
 
-/// Finds a function of the driver by its name. PyTorch requires many that it never calls, so a missing function fails
-/// only when it is called.
+/// Finds a driver function by name. PyTorch requires many that it never calls, so a missing function fails only when it is
+/// called.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cudaGetDriverEntryPointByVersion(
     name: *const c_char,

@@ -100,11 +100,11 @@ unsafe extern "C" fn on_access(
     observer.observe(thread, address, len, access)
 }
 
-/// Runs the kernel on the CPU, one of its `groups` groups of threads after the other. Returns the work of the launch, and
-/// the addresses that it has read and written, which the caller checks for data races.
+/// Runs the kernel on the CPU, executing its `groups` thread groups sequentially. Returns the launch's work, and the
+/// addresses that it has read and written, which the caller checks for data races.
 ///
-/// The process ends if a thread accesses memory that is not allocated, or an unaligned address. With `is_misplacing`,
-/// each store of 16 bytes has a wrong byte. `memories` belongs to the locked driver, so no other kernel runs meanwhile.
+/// The process terminates if a thread accesses memory that is not allocated, or an unaligned address. With `is_misplacing`,
+/// each 16-byte store has a wrong byte. `memories` belongs to the locked driver, so no other kernel runs meanwhile.
 pub(crate) fn run(
     parameters: &Parameters,
     groups: u32,

@@ -1,4 +1,4 @@
-//! State of the fake devices: contexts, memory, and the execution of operations.
+//! Fake device state: contexts, memory, and operation execution.
 
 mod kernel;
 mod native;
@@ -35,8 +35,7 @@ pub(crate) const DEVICE_COUNT: usize = 8;
 pub(crate) const DEVICE_BYTES: usize = 80 << 30;
 /// The handles up to this one name the default stream of the current device.
 const DEFAULT_STREAM_MAX: usize = 2;
-/// The number of a device's default stream is this number plus the number of the device. The handles of objects are
-/// higher.
+/// A device's default stream number is this value plus the device number. Object handles are higher.
 const FIRST_STREAM: usize = 16;
 /// The shortest copy that [`DriverFault::FlippedBit`] damages.
 const FLIPPED_COPY_BYTES_MIN: usize = 64 << 10;
@@ -67,7 +66,7 @@ pub(crate) struct Driver {
     pub(crate) last_kernel: Option<KernelWork>,
     /// The writes of RDMA devices that kernels do not see yet.
     pub(crate) unflushed_writes: Vec<PeerWrite>,
-    /// The size of the memory of each device.
+    /// Each device's memory size.
     pub(crate) device_bytes: usize,
     /// The generation of the devices, such as 90 for Hopper. An engine chooses its attention backend by it.
     pub(crate) compute_capability: i32,
@@ -75,7 +74,7 @@ pub(crate) struct Driver {
     next_handle: usize,
 }
 
-/// A write of an RDMA device to the memory of a device.
+/// A write from an RDMA device to GPU memory.
 pub(crate) struct PeerWrite {
     pub(crate) to: u64,
     pub(crate) bytes: Vec<u8>,
@@ -177,7 +176,7 @@ impl Driver {
         driver.waiting_threads -= 1;
     }
 
-    /// Ends a pause of the devices, and wakes the threads that wait for them.
+    /// Resumes the devices, and wakes the threads that wait for them.
     pub(crate) fn resume(&mut self) {
         self.is_paused = false;
         RESUMED.notify_all();
@@ -461,7 +460,7 @@ impl Memory {
         matches!(self.kind, MemoryKind::Adopted)
     }
 
-    /// Whether this memory, which begins at `start`, has any of the addresses.
+    /// Whether this memory, which starts at `start`, has any of the addresses.
     fn overlaps(&self, start: u64, addresses: &Range<u64>) -> bool {
         start < addresses.end && addresses.start < start + self.len as u64
     }

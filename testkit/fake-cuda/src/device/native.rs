@@ -1,4 +1,4 @@
-//! The effect of the kernel on an intact block, computed by plain copies without any checks.
+//! The kernel's effect on an intact block, computed by plain copies without any checks.
 //!
 //! Benchmarks and engines use it. The checked kernel with its 16,000 threads is so slow that a node would meanwhile spend more CPU
 //! time on its idle work than on the blocks.

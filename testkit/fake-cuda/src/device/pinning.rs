@@ -1,4 +1,4 @@
-//! The cost of pinned memory, and the refusals to pin it.
+//! Simulated memory pinning costs and failures.
 //!
 //! *Source*: vllm#51414 and vllm#42632 for the time and the page tables; the CUDA Driver API reference,
 //! `cuMemHostRegister`, for the refusals.

@@ -1,8 +1,8 @@
-//! The order of operations in streams, and the detection of data races between streams. Pure.
+//! Operation ordering in streams, and data race detection between streams. The module performs no I/O.
 //!
-//! Each operation has a vector clock with the operations that it follows: those of its stream, of the events that the
-//! stream has waited for, and of the events that the host had seen complete when it submitted the operation. The host
-//! counts as one thread.
+//! Each operation has a vector clock with the operations that it follows: those in its stream, those before the events that
+//! the stream has waited for, and those before the events that the host had seen complete when it submitted the operation.
+//! The host counts as one thread.
 //!
 //! *Source*: Mattern, "Virtual time and global states of distributed systems", 1989.
 

@@ -12,7 +12,7 @@ use crate::{HOST, nic_at};
 
 const VENDOR: u32 = 0x15b3;
 
-/// Returns the options that the NIC at the position `nic` supports; `None` if it lacks ECE.
+/// Returns the options that the NIC at the position `nic` supports; `None` if it does not support ECE.
 fn supported(nic: usize) -> Option<u32> {
     (!nic_at(nic).refusals.contains(&Refusal::Ece)).then_some(Nic::ECE_OPTIONS)
 }

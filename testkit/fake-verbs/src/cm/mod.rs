@@ -1,6 +1,6 @@
-//! The functions of librdmacm that the fabric calls.
+//! The librdmacm functions that the fabric calls.
 //!
-//! *Source*: the manual pages of rdma-core, and `drivers/infiniband/core/cma.c` of the kernel.
+//! *Source*: the rdma-core manual pages, and `drivers/infiniband/core/cma.c` in the kernel.
 
 mod ece;
 mod removal;
@@ -223,7 +223,7 @@ unsafe fn resolve_address(
     id.peer = Some(target);
     publish_addresses(handle, id);
 
-    // Resolving an IP address needs an answer of the peer, and so a working cable. Resolving a GID does not.
+    // Resolving an IP address needs a response from the peer, and so a working cable. Resolving a GID does not.
     if target.is_ipv4() && Cable::working(id).is_none() {
         library.report(handle, event::RDMA_CM_EVENT_ADDR_ERROR, -libc::ETIMEDOUT, Vec::new());
         return Ok(());
@@ -406,7 +406,7 @@ fn answer_request(handle: Handle, answer: Packet) -> c_int {
         return fail(libc::EINVAL);
     }
     let Some(outgoing) = &id.outgoing else { return fail(libc::EINVAL) };
-    // This fails only if the connection has ended, and the answer is then lost.
+    // This fails only if the connection is closed, and the response is then lost.
     let _ = outgoing.send(Outgoing::Packet(answer));
     0
 }
@@ -423,8 +423,8 @@ pub extern "C" fn rdma_disconnect(handle: Handle) -> c_int {
     0
 }
 
-/// Copies the `len` bytes of private data at `start`, and pads them with zeros to `limit` bytes, as the kernel does.
-/// Private data is the payload that a connection request or its answer carries. Returns `None` if `len` exceeds `limit`.
+/// Copies the `len` bytes of private data at `start`, and pads them with zeros to `limit` bytes, as the kernel does. Private
+/// data is the payload that a connection request or its response carries. Returns `None` if `len` exceeds `limit`.
 unsafe fn padded(start: *const c_void, len: u8, limit: usize) -> Option<Vec<u8>> {
     let len = usize::from(len);
     if len > limit {

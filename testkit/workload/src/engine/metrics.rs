@@ -1,4 +1,4 @@
-//! Counters and latency histograms of the workers of a replay.
+//! Counters and latency histograms for replay workers.
 
 use std::time::{Duration, Instant};
 
@@ -94,7 +94,7 @@ pub(crate) struct WorkerMetrics {
     pub(crate) put_block: LatencyHistogram,
     pub(crate) put_chain: LatencyHistogram,
     pub(crate) request: LatencyHistogram,
-    /// The events of each second since the start of the replay.
+    /// Event counts for each second since the replay started.
     pub(crate) series: Vec<SecondCounts>,
 }
 

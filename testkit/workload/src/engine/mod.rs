@@ -1,9 +1,9 @@
-//! Replay of a workload: serves each request as an inference engine would.
+//! Workload replay: serves each request as an inference engine would.
 //!
-//! For each request, a worker looks up the chain, gets the cached blocks, verifies every byte, computes the
-//! missing blocks and puts them. Sessions run concurrently, up to a limit. The requests of one session run in
-//! order, each on the next worker, so that a worker reads what another one wrote. A failed call is counted
-//! and treated as a miss, as by an engine (INV-HARMLESS), and the replay continues.
+//! For each request, a worker looks up the chain, gets the cached blocks, verifies every byte, computes the missing blocks
+//! and puts them. Sessions run concurrently, up to a limit. A session's requests run in order, each on the next worker, so
+//! that a worker reads what another one wrote. A failed call is counted and treated as a miss, as an engine would treat it
+//! (INV-HARMLESS), and the replay continues.
 
 mod metrics;
 mod request_handler;
@@ -76,7 +76,7 @@ struct ReplayState<S> {
     /// The store of each worker.
     stores: Vec<Arc<S>>,
     settings: ReplaySettings,
-    /// The blocks of all requests that were sent. Its hits are the upper bound for those of a store.
+    /// The blocks from all requests sent so far. Its hits are the upper bound for a store's hits.
     infinite_cache: Mutex<InfiniteCache>,
     /// The blocks of all requests that are done, which a store that loses nothing has.
     completed_cache: Mutex<InfiniteCache>,
@@ -186,8 +186,8 @@ impl<S> ReplayState<S> {
         }
     }
 
-    /// Sleeps until `request` is due in a session that began at `session_start`, and returns the time at which it was
-    /// due. If the replay's time limit is reached first, marks the replay as truncated and returns `None`.
+    /// Sleeps until `request` is due in a session that started at `session_start`, and returns the time at which it was due.
+    /// If the replay's time limit is reached first, marks the replay as truncated and returns `None`.
     async fn wait_until_due(&self, session_start: Instant, request: &Request) -> Option<Instant> {
         let due = match self.settings.speed {
             Some(speed) => session_start + request.at.div_f64(speed),

@@ -21,16 +21,16 @@ use crate::sessions::{ChainTip, Request};
 /// Serves requests one at a time and reuses its buffers.
 pub(super) struct RequestHandler<S> {
     shared: Arc<ReplayState<S>>,
-    /// The blocks of the current request: its prompt, then its answer.
+    /// The current request's blocks: its prompt, then its output.
     chain: Vec<ChainTip>,
-    /// The status of each block of the current get.
+    /// Each block's status in the current get.
     read_statuses: Vec<ReadStatus>,
     records: CallRecords,
     /// Memory for the payloads of the next put.
     put_buffer: BytesMut,
 }
 
-/// Status of one block of a get.
+/// One block's status in a get.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadStatus {
     /// The store has not reported the block.
@@ -132,8 +132,8 @@ impl<S: BlockStore> RequestHandler<S> {
         }
     }
 
-    /// Serves `request` through the store of `worker`: gets the cached prefix of its prompt, puts the remaining blocks
-    /// of the prompt and the answer, and records the hits.
+    /// Serves `request` through `worker`'s store: gets the cached prompt prefix, puts the remaining prompt and output blocks,
+    /// and records the hits.
     ///
     /// Latencies are measured from `due`, the time at which the request should have been sent.
     pub(super) async fn serve(&mut self, worker: usize, request: &Request, due: Instant) {
@@ -143,7 +143,7 @@ impl<S: BlockStore> RequestHandler<S> {
         tree.chain_into(request.output, &mut self.chain);
         let keys: Vec<BlockKey> = self.chain.iter().map(|block| shared.keys[block.index()]).collect();
 
-        // The upper bound of the hits: the blocks of all requests that were sent before this one.
+        // The upper bound on hits: the blocks from all requests sent before this one.
         let bound_blocks = shared.infinite_cache.lock().observe(tree, request.prompt, request.output);
         // A store can be expected to have only the blocks of the requests that are also done.
         let completed_blocks = shared.completed_cache.lock().held_prefix(tree, request.prompt);
@@ -380,7 +380,7 @@ impl<S: BlockStore> RequestHandler<S> {
         latency
     }
 
-    /// Records the outcome of one block of a put. `is_reported` has an element for each block of that put.
+    /// Records one block's outcome in a put. `is_reported` has an element for each block in that put.
     fn receive_write(&mut self, block: WrittenBlock, is_reported: &mut [bool]) {
         // A store may report only the blocks of the put, and each of them once.
         if block.index >= is_reported.len() || is_reported[block.index] {

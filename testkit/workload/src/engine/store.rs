@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hearth_proto::{BlockKey, Retention, Tier};
 use serde::Serialize;
 
-/// A block store as an inference engine uses it. One value is the connection of one worker.
+/// A block store as an inference engine uses it. Each value is one worker's connection.
 ///
 /// A call has at most [`CHAIN_BLOCKS_MAX`](hearth_proto::limits::CHAIN_BLOCKS_MAX) blocks, and at most 32 MiB
 /// of payload unless a single block is larger. It returns by its `deadline` (INV-DEADLINE). A miss is a
@@ -16,7 +16,7 @@ use serde::Serialize;
 ///
 /// *Cancel safety*: every future can be dropped. The replay drops a call shortly after its deadline.
 pub trait BlockStore: Send + Sync + 'static {
-    /// The result of a lookup that a get needs, such as the locations of the blocks; `()` if there is none.
+    /// The lookup state that a get needs, such as block locations; `()` if there is none.
     type Locations: Send + Sync;
 
     /// Returns how many blocks of `chain` are cached, contiguous from its start.
@@ -75,7 +75,7 @@ pub struct ReadBlock<'a> {
     pub failure: Option<StoreErrorKind>,
     /// The tier that the bytes came from, if the store reports it.
     pub tier: Option<Tier>,
-    /// Time from the start of the call to the arrival of the block.
+    /// Time from the start of the call until the block arrived.
     pub latency: Duration,
 }
 
@@ -101,7 +101,7 @@ pub struct WrittenBlock {
     pub index: usize,
     /// Whether the block was stored.
     pub outcome: PutOutcome,
-    /// Time from the start of the call to the acknowledgement of the block.
+    /// Time from the start of the call until the block was acknowledged.
     pub latency: Duration,
 }
 
@@ -142,7 +142,7 @@ pub enum StoreErrorKind {
 }
 
 impl StoreErrorKind {
-    /// All kinds, in the order of reports.
+    /// All kinds, in report order.
     pub const ALL: [Self; 8] = [
         Self::Deadline,
         Self::Overdue,

@@ -1,4 +1,4 @@
-//! Report format of all benchmarks: figures of Hearth, each with the value of a peer and a goal.
+//! The report format for all benchmarks: Hearth's results, each with a peer's value and a goal.
 
 use std::fmt;
 use std::io;
@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use super::Machine;
 use super::numbers::format_optional;
 
-/// Results of one run of a benchmark. [`BenchReport::write_json`] writes them as JSON.
+/// Results from one benchmark run. [`BenchReport::write_json`] writes them as JSON.
 #[derive(Clone, Debug, Serialize)]
 pub struct BenchReport {
     /// The command that repeats the measurement.
@@ -41,13 +41,13 @@ pub struct Figure {
     pub peer_name: Option<String>,
     /// `ours` divided by `peer`.
     pub ratio: Option<f64>,
-    /// The goal of the figure.
+    /// The goal for this result.
     pub goal: Option<Goal>,
     /// Whether the goal was reached; `None` without a goal, or if the goal needs a value that is missing.
     pub met: Option<bool>,
 }
 
-/// The goal of a figure. It is serialized as text, such as `ratio >= 2`.
+/// The goal for a result. It is serialized as text, such as `ratio >= 2`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Goal {
     /// `ours` is at least this value.
@@ -58,7 +58,7 @@ pub enum Goal {
     RatioAtLeast(f64),
     /// `ratio` is at most this value.
     RatioAtMost(f64),
-    /// `ours` is at most this much below `peer`, in the unit of the figure.
+    /// `ours` is at most this much below `peer`, in the result's unit.
     WithinOfPeer(f64),
 }
 
@@ -68,7 +68,7 @@ impl BenchReport {
         Self { command: command.into(), machine: Machine::detect(), figures, wrong, detail: None }
     }
 
-    /// Returns true if no answer was wrong and no goal was missed.
+    /// Returns true if there were no wrong answers and no goal was missed.
     pub fn passes(&self) -> bool {
         self.wrong == 0 && self.figures.iter().all(|figure| figure.met != Some(false))
     }
@@ -83,7 +83,7 @@ impl BenchReport {
         std::fs::write(file, text)
     }
 
-    /// Formats the figures as a table for a terminal.
+    /// Formats the results as a table for a terminal.
     pub fn table(&self) -> String {
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -103,7 +103,7 @@ impl BenchReport {
 }
 
 impl Figure {
-    /// Creates a figure without a peer and a goal.
+    /// Creates a result with no peer and no goal.
     pub fn new(name: impl Into<String>, unit: impl Into<String>, ours: impl Into<Option<f64>>) -> Self {
         Self {
             name: name.into(),
@@ -131,7 +131,7 @@ impl Figure {
         self
     }
 
-    /// Records that the peer `name` could not be measured. The report shows the reason `why` after the name of the peer.
+    /// Records that the peer `name` could not be measured. The report shows the reason `why` after the peer's name.
     #[must_use]
     pub fn with_absent_peer(mut self, name: &str, why: &str) -> Self {
         self.peer_name = Some(format!("{name} (absent: {why})"));
@@ -158,7 +158,7 @@ impl Figure {
         Some(is_met)
     }
 
-    /// Returns the cells of the figure in [`BenchReport::table`].
+    /// Returns this result's cells in [`BenchReport::table`].
     fn table_row(&self) -> [String; 8] {
         let goal = match self.goal {
             Some(goal) => goal.to_string(),

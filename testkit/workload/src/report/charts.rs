@@ -1,4 +1,4 @@
-//! Charts of a replay: hit rate beside that of an infinite cache, throughput, latency distributions.
+//! Replay charts: hit rate compared with an infinite cache, throughput, and latency distributions.
 
 use super::replay::{ReplayReport, SeriesPoint};
 use crate::plot::{
@@ -22,7 +22,7 @@ impl ReplayReport {
         render_page(&format!("Replay: {name}"), &self.subtitle(), &panels)
     }
 
-    /// Returns the two lines below the title of the page: the settings of the replay, and its main results.
+    /// Returns the two lines below the page title: the replay settings, and the main results.
     fn subtitle(&self) -> [String; 2] {
         let wrong = match self.total.wrong_blocks {
             0 => "no wrong bytes".to_owned(),
@@ -46,7 +46,7 @@ impl ReplayReport {
         [settings, results]
     }
 
-    /// Returns the chart of the hit rate in each second, beside that of an infinite cache.
+    /// Returns the per-second hit rate chart, compared with an infinite cache.
     fn hit_rate_panel(&self) -> Panel {
         let bound = self.step_curve(|point| point.bound_percent);
         let hit = self.step_curve(|point| point.hit_rate_percent);

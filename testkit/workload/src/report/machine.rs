@@ -1,4 +1,4 @@
-//! Description of the machine of a measurement, without names of hosts, users or paths.
+//! Description of the benchmark machine, without host names, user names or paths.
 
 use std::fs;
 use std::thread;

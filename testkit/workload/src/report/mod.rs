@@ -1,4 +1,4 @@
-//! Reports of benchmarks and replays, as tables, JSON and charts.
+//! Benchmark and replay reports, as tables, JSON and charts.
 
 mod bench;
 mod charts;

@@ -1,4 +1,4 @@
-//! Numbers as tables show them.
+//! Number formatting for tables.
 
 /// Formats a number with about four significant digits.
 pub(super) fn format_number(value: f64) -> String {

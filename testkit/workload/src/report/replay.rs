@@ -1,4 +1,4 @@
-//! The report of a replay.
+//! Replay reports.
 
 use hearth_proto::{Classified, ErrorKind, Tier};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use crate::sessions::Workload;
 
 /// How far the hit rate may be below that of an infinite cache, in percentage points.
 const POINTS_BELOW_BOUND_MAX: f64 = 1.0;
-/// Minimum length of the last interval of a time series, in seconds, because its rates are divided by its length.
+/// Minimum length in seconds for the last interval in a time series, because rates are divided by that length.
 const INTERVAL_S_MIN: f64 = 0.001;
 
 /// Results of one replay.
@@ -28,20 +28,20 @@ pub struct ReplayReport {
     pub concurrency: usize,
     /// How many times faster than recorded the requests were sent; `None` without pauses.
     pub speed: Option<f64>,
-    /// Seconds from the first request to the last answer.
+    /// Seconds from the first request to the last response.
     pub elapsed_s: f64,
     /// True if the time limit ended the replay before all requests were sent.
     pub truncated: bool,
     /// Hit blocks in percent of requested blocks.
     pub hit_rate_percent: f64,
-    /// Hit blocks of an infinite cache in percent of requested blocks. Concurrent requests for a new block keep the
-    /// real hit rate slightly below this bound.
+    /// An infinite cache's block hits as a percentage of requested blocks. Concurrent requests for a new block keep the real
+    /// hit rate slightly below this bound.
     pub bound_percent: f64,
     /// `hit_rate_percent` minus `bound_percent`.
     pub difference_points: f64,
-    /// Tokens of hit blocks in percent of requested tokens.
+    /// Tokens in hit blocks as a percentage of requested tokens.
     pub hit_rate_tokens_percent: f64,
-    /// Tokens of hit blocks of an infinite cache in percent of requested tokens.
+    /// Tokens that an infinite cache would hit, as a percentage of requested tokens.
     pub bound_tokens_percent: f64,
     /// Blocks read per block written; `None` if no block was written.
     pub read_write_blocks: Option<f64>,
@@ -71,7 +71,7 @@ pub struct ReplayReport {
     pub curves: Vec<CdfCurve>,
 }
 
-/// Counts of one worker, or of all workers together.
+/// Counts for one worker, or for all workers together.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ReplayCounts {
     /// Requests served.
@@ -116,7 +116,7 @@ pub struct ReplayCounts {
 }
 
 impl ReplayCounts {
-    /// Returns the number of failures of all kinds.
+    /// Returns the total failure count.
     pub(super) fn error_count(&self) -> u64 {
         self.errors.iter().map(|error| error.count).sum()
     }
@@ -162,21 +162,20 @@ pub struct ErrorCount {
     pub count: u64,
 }
 
-/// Latencies of the operations of a replay.
+/// Per-operation latencies in a replay.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationLatencies {
     /// Lookup of a whole chain, measured from the time at which the request should have been sent.
     pub lookup: LatencyPercentiles,
-    /// One block of a get, measured from the start of the call.
+    /// One block in a get, measured from the start of the call.
     pub get_block: LatencyPercentiles,
-    /// Get of all cached blocks of a chain, verification included.
+    /// Getting all cached blocks in a chain, including verification.
     pub get_chain: LatencyPercentiles,
-    /// One block of a put, measured from the start of the call.
+    /// One block in a put, measured from the start of the call.
     pub put_block: LatencyPercentiles,
-    /// Put of all missing blocks of a chain, without their computation.
+    /// Putting all missing blocks in a chain, excluding their computation.
     pub put_chain: LatencyPercentiles,
-    /// A whole request, from the time at which it should have been sent to the end of its last put. This
-    /// includes the computation of blocks.
+    /// A whole request, from its scheduled send time until its last put completes. This includes computing the blocks.
     pub request: LatencyPercentiles,
 }
 
@@ -206,16 +205,16 @@ pub struct WorkerReport {
     pub latency: OperationLatencies,
 }
 
-/// Results of one second of the replay.
+/// Results for one second of the replay.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct SeriesPoint {
     /// End of the second, in seconds since the start. The last second may be incomplete.
     pub at_s: f64,
-    /// Requests answered.
+    /// Requests served.
     pub requests: u64,
     /// Hit blocks in percent of requested blocks; `None` without requests.
     pub hit_rate_percent: Option<f64>,
-    /// Hit blocks of an infinite cache in percent of requested blocks; `None` without requests.
+    /// An infinite cache's block hits as a percentage of requested blocks; `None` without requests.
     pub bound_percent: Option<f64>,
     /// Read rate.
     pub get_gb_per_s: f64,
@@ -375,8 +374,7 @@ impl ReplayReport {
         Ok(())
     }
 
-    /// Does the checks of [`ReplayReport::check_served`], and checks that no call failed. A healthy cluster
-    /// without faults must pass.
+    /// Runs [`ReplayReport::check_served`], and checks that no call failed. A healthy cluster without faults must pass.
     ///
     /// # Errors
     /// The errors of [`ReplayReport::check_served`], and [`CheckError::Failures`].
@@ -388,7 +386,7 @@ impl ReplayReport {
         Ok(())
     }
 
-    /// Converts the report to the format of all benchmarks. The complete report is in its `detail`.
+    /// Converts the report to the common benchmark format. The complete report is in its `detail`.
     pub fn to_bench_report(&self, command: impl Into<String>) -> BenchReport {
         let latency = &self.latency;
         let mut figures = vec![
@@ -513,8 +511,8 @@ fn cdf_curve(name: &'static str, latencies: &LatencyHistogram) -> CdfCurve {
     CdfCurve { name, points }
 }
 
-/// Converts the counts of each second of a replay into hit rates and transfer rates. `elapsed_s` is the duration of the
-/// replay, from which the length of the last, incomplete second follows.
+/// Converts a replay's per-second counts into hit rates and transfer rates. `elapsed_s` is the replay duration, which
+/// determines the length of the last, partial second.
 fn time_series(seconds: &[SecondCounts], elapsed_s: f64) -> Vec<SeriesPoint> {
     let mut points = Vec::new();
     for (index, second) in seconds.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Tables of a replay for a terminal.
+//! Terminal tables for replay results.
 
 use std::fmt::Write as _;
 

@@ -1,8 +1,8 @@
 //! Workloads: sessions of requests over one tree of prefix blocks.
 //!
-//! The generator and the parser of each trace format produce the same [`Workload`]. Prompts with a common
-//! prefix share the nodes of the tree, so a trace with 40 million references to blocks only needs memory for
-//! its 1.5 million different blocks. This module does not measure time and does not access a store.
+//! The generator and each trace format's parser produce the same [`Workload`]. Prompts with a common prefix share tree nodes,
+//! so a trace with 40 million block references only needs memory for its 1.5 million distinct blocks. This module does not
+//! measure time and does not access a store.
 
 pub mod agents;
 mod distribution;
@@ -17,9 +17,9 @@ pub use distribution::Quantiles;
 pub use reader::{ReadTraceError, TraceFormat, read_trace};
 pub use tree::{BlockTree, ChainTip, IdScope, TreeFull};
 
-/// Assumed time before the first token of an answer, for sources that do not record think times.
+/// Assumed time to first token, for sources that do not record think times.
 const FIRST_TOKEN_S: f64 = 2.0;
-/// Assumed time for each token of an answer, for sources that do not record think times.
+/// Assumed time per output token, for sources that do not record think times.
 const OUTPUT_TOKEN_S: f64 = 0.015;
 
 /// Sessions of requests, and the blocks of their prompts.
@@ -35,11 +35,11 @@ pub struct Workload {
     pub sessions: Vec<Session>,
 }
 
-/// One conversation. Its requests are sent in order, each after the previous one is answered.
+/// One conversation. Its requests are sent in order, each after the previous one completes.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Start of the session, relative to the start of the workload. `None` if the source does not record it:
-    /// the session then starts as soon as the limit on concurrent sessions permits.
+    /// Session start time, relative to the workload start. `None` if the source does not record it: the session then starts
+    /// as soon as the limit on concurrent sessions permits.
     pub start: Option<Duration>,
     /// The requests, oldest first.
     pub requests: Vec<Request>,
@@ -50,17 +50,17 @@ pub struct Session {
 pub struct Request {
     /// Time at which the request is sent, relative to the start of its session.
     pub at: Duration,
-    /// Time from the answer to the previous request until this one is sent, during which tools run or the
-    /// user reads. `None` if the source does not record it.
+    /// Time from the previous request's response until this one is sent, during which tools run or the user reads. `None` if
+    /// the source does not record it.
     pub think_time: Option<Duration>,
     /// The last block of the prompt.
     pub prompt: ChainTip,
-    /// The last block of prompt and answer; equal to `prompt` if the source does not record which blocks the
-    /// answer fills.
+    /// The last block of the prompt plus output; equal to `prompt` if the source does not record which blocks the output
+    /// fills.
     pub output: ChainTip,
     /// Tokens of the prompt.
     pub input_tokens: u64,
-    /// Tokens of the answer.
+    /// Output token count.
     pub output_tokens: u64,
     /// Retention priorities that the agent harness requests, in order, from the start of the chain.
     pub ranges: Box<[PriorityRange]>,
@@ -87,8 +87,8 @@ pub struct WorkloadSlice {
 }
 
 impl Request {
-    /// Returns the time from the answer to `previous` until this request is sent. If the source has not recorded that
-    /// time, it is estimated as the gap between the two requests minus an assumed duration of the answer.
+    /// Returns the time from the response to `previous` until this request is sent. If the source has not recorded that time,
+    /// it is estimated as the gap between the two requests minus an assumed response time.
     pub fn think_time_after(&self, previous: &Self) -> Duration {
         if let Some(recorded) = self.think_time {
             return recorded;

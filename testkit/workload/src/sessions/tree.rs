@@ -16,8 +16,7 @@ impl ChainTip {
     }
 }
 
-/// Scope in which the block ids of a trace or a generator are unique: a session, a shared prompt prefix, or a whole
-/// trace.
+/// Scope in which a trace's or a generator's block ids are unique: a session, a shared prompt prefix, or a whole trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IdScope([u8; 32]);
 
@@ -83,7 +82,7 @@ impl BlockTree {
         Ok(ChainTip(index))
     }
 
-    /// Returns the number of different blocks.
+    /// Returns the number of distinct blocks.
     pub fn block_count(&self) -> usize {
         self.nodes.len() - 1
     }

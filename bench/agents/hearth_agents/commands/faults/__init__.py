@@ -1,8 +1,8 @@
-"""What engines answer while Hearth and its peers suffer faults.
+"""Benchmark of engine output while Hearth and its peers suffer faults.
 
-A run has three hosts, each with an engine and a part of the store. It stores the first turns of some sessions, causes one event,
-and sends the second turns. `trial` describes a run, and `events` the events. This module plans the runs, and records each one
-when it ends, so that the next call continues where this one has stopped.
+A run has three hosts, each with an engine and a part of the store. It stores the first turns of some sessions, triggers one
+event, and sends the second turns. `trial` describes a run, and `events` the events. This module plans the runs, and records
+each one when it finishes, so that the next invocation resumes where this one stopped.
 """
 
 import json
@@ -24,20 +24,20 @@ from .sandbox import is_in_sandbox, run_in_sandbox
 from .trial import measure
 
 PROGRAMS = {"lmcache": ["socat", "sshfs"], "files": ["socat", "sshfs"], "mooncake": ["etcd"]}
-"""The programs of the system that each peer needs here."""
+"""The system binaries that each peer needs here."""
 
 
 def run(options: Namespace, folder: Path) -> None:
-    """Makes the missing runs for at most `--minutes`, and prints the report of all runs so far.
+    """Executes the missing runs for at most `--minutes`, and prints the report of all runs so far.
 
     Raises:
-        RunError: A run of Hearth has a wrong answer or a failed request, or has not ended.
+        RunError: A Hearth run has a wrong answer or a failed request, or did not finish.
     """
     if os.geteuid() != 0 or not is_cpu():
         raise RunError(
             "this benchmark needs root, for its hosts and disks, and vLLM for the CPU: run `make bench-faults` as root"
         )
-    # After the time limit of a run, its requests and those of its background load still end.
+    # After a run's time limit, its requests and its background requests still have to finish.
     last_start_s = 60 * options.minutes - options.run_timeout_s - 2 * REQUEST_SECONDS_MAX
     if last_start_s <= 0:
         raise RunError("no run could end in time: raise --minutes, or lower --run-timeout-s")
@@ -52,7 +52,7 @@ def run(options: Namespace, folder: Path) -> None:
     releases, missing_stores = find_releases()
     records_path = options.output / "faults.jsonl"
     records = read_records(records_path)
-    # The runs of another release, build or configuration would say nothing about this one.
+    # Runs from another release, build or configuration do not apply to this one.
     records = [record for record in records if releases.get(record.cell.store, record.release) == record.release]
     stores = [name for name in dict.fromkeys(options.stores) if name in releases]
     done = {(record.cell, record.repetition) for record in records}
@@ -80,7 +80,7 @@ def run(options: Namespace, folder: Path) -> None:
 
 
 def find_releases() -> tuple[dict[str, str], dict[str, str]]:
-    """Returns the release of each installed store, and for each other store what it lacks."""
+    """Returns each installed store's release, and what each other store is missing."""
     releases = {}
     missing_stores = {}
     for name, store in STORES.items():
@@ -95,7 +95,7 @@ def find_releases() -> tuple[dict[str, str], dict[str, str]]:
 
 
 def read_records(path: Path) -> list[RunRecord]:
-    """Returns the runs of earlier calls."""
+    """Returns the runs from earlier invocations."""
     if not path.exists():
         return []
     try:
@@ -105,7 +105,7 @@ def read_records(path: Path) -> list[RunRecord]:
 
 
 def plan_runs(options: Namespace, stores: list[str]) -> list[tuple[Cell, int]]:
-    """Returns each run as its cell and the number of its repetition.
+    """Returns each run as its cell and its repetition number.
 
     All first runs precede the second ones, so that the table fills early. Within a repetition the order is random, so that other
     load on the machine affects all stores alike.
@@ -131,7 +131,7 @@ def count_runs(cell: Cell, repeated_count: int) -> int:
 
 
 def check_hearth(records: list[RunRecord], records_path: Path) -> None:
-    """Raises `RunError` if Hearth has hurt an engine in any run."""
+    """Raises `RunError` if Hearth has harmed an engine in any run."""
     for record in records:
         if record.cell.store == "hearth" and not record.outcome.is_harmless:
             title = EVENTS[record.cell.event].title

@@ -1,4 +1,4 @@
-"""The hosts, the store and the engines of one run, and the requests that they serve."""
+"""One run's hosts, store and engines, and the requests that they serve."""
 
 import shutil
 import threading
@@ -59,10 +59,10 @@ class Reply:
     is_wrong: bool = False
 
     def count_cached_tokens(self) -> int:
-        """Returns the tokens of the prompt that the model has not computed."""
+        """Returns how many prompt tokens the model did not compute."""
         steps = self.engine.read_computed_tokens()
         computed_tokens = sum(count for engine_id, count in steps.items() if self.request_id in engine_id)
-        # An engine without a store has no meter, and its own cache has lost the first turn.
+        # An engine without a store has no meter, and its prefix cache has evicted the first turn.
         if self.error or computed_tokens == 0:
             return 0
         return max(0, SECOND_TURN_TOKENS + ANSWER_TOKENS - 1 - computed_tokens)
@@ -120,7 +120,7 @@ class Cluster:
         complete(engine, prompt, REQUEST_SECONDS_MAX, fields)
 
     def send_second_turns(self, sessions: Sequence[int], interval_s: float) -> list[Reply]:
-        """Sends a request after each interval, whether or not the earlier ones have ended."""
+        """Sends a request after each interval, whether or not the earlier ones have finished."""
         with ThreadPoolExecutor(len(sessions)) as pool:
             requests = []
             for session in sessions:
@@ -130,7 +130,7 @@ class Cluster:
 
     @contextmanager
     def background_load(self) -> Iterator[None]:
-        """Sends the second turns of `BACKGROUND_SESSIONS` again and again during a `with` block."""
+        """Sends the second turns of `BACKGROUND_SESSIONS` repeatedly during a `with` block."""
         has_ended = threading.Event()
         requests = []
 

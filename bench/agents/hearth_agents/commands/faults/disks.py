@@ -1,4 +1,4 @@
-"""The disks of the hosts, and their faults."""
+"""The hosts' disks, and disk faults."""
 
 import os
 from pathlib import Path
@@ -12,11 +12,13 @@ DAMAGE_INTERVAL_BYTES = MIB
 FIRST_DAMAGE_OFFSET = MIB // 4
 """The damage spares the headers of files. It still reaches the smallest files with blocks, which have half a MiB."""
 FINITE_BYTES = [value for value in range(256) if value & 0x7F != 0x7F]
-"""Bytes that form no NaN. On a CPU, a NaN in an unused part of a page spoils answers even if a store has noticed the damage."""
+"""Bytes that form no NaN. On a CPU, a NaN in an unused part of a page corrupts outputs even if a store has noticed the
+damage.
+"""
 
 
 def mount_disk(host: Host, size_bytes: int) -> None:
-    """Mounts a new ext4 file system on the `disk` of a host, until the host's later processes have ended."""
+    """Mounts a new ext4 file system on a host's `disk`, until the host's later processes have exited."""
     image = host.processes.folder / "disk.img"
     with image.open("wb") as file:
         file.truncate(size_bytes)
@@ -38,7 +40,7 @@ def damage_files(disk: Path) -> None:
 
 
 def fill_disk(disk: Path) -> None:
-    """Takes all free space of a disk, as another program would."""
+    """Takes all free space on a disk, as another process would."""
     run_command(f"sync --file-system {disk}")
     with (disk / "filler").open("wb") as file:
         filled_bytes = 0

@@ -1,4 +1,4 @@
-"""The events. Each happens after the first turns are stored, and before the second turns are sent."""
+"""The fault events. Each happens after the first turns are stored, and before the second turns are sent."""
 
 import shutil
 import time
@@ -240,7 +240,7 @@ class Event:
 
     @property
     def heading(self) -> str:
-        """The title at the beginning of a sentence."""
+        """The title, formatted for the start of a sentence."""
         return self.title[0].upper() + self.title[1:]
 
     def applies_to(self, store: type[Store]) -> bool:

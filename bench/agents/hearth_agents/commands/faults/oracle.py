@@ -1,4 +1,4 @@
-"""The prompts of a run, and their answers from engines without a store."""
+"""A run's prompts, and the reference outputs from engines without a store."""
 
 import hashlib
 import json
@@ -20,15 +20,15 @@ from ...stores import Store, StoreSettings
 
 SESSION_COUNT = 36
 STORED_TOKENS = 1_024
-"""The tokens of a first turn that every store can keep: four segments of Hearth or chunks of LMCache."""
+"""The first-turn tokens that every store can keep: four Hearth segments or LMCache chunks."""
 FIRST_TURN_TOKENS = STORED_TOKENS + 8
-"""With this length, Hearth needs no checkpoint for the end of the prompt, so all stores keep the same tokens."""
+"""With this length, Hearth needs no end-of-prompt snapshot, so all stores keep the same tokens."""
 SECOND_TURN_TOKENS = FIRST_TURN_TOKENS + 256
 """A second turn adds a segment, so that engines also write to the store during an event."""
 ANSWER_TOKENS = 4
 CONTEXT_TOKENS = 1_344
 CACHE_TOKENS = 3 * CONTEXT_TOKENS
-"""The cache of an engine, which has lost a first turn long before the second one arrives."""
+"""An engine's prefix cache size. It evicts a first turn long before the second one arrives."""
 PROMPT_TOKEN_IDS = range(2, 100)
 TIE_LOGPROB = 0.02
 """If the two likeliest tokens are closer than this, rounding may decide between them, also without a store."""
@@ -37,7 +37,7 @@ OTHER_SETTINGS = ("--hf-overrides", json.dumps({"rope_parameters": {"rope_type":
 
 
 class Variant(Enum):
-    """What an engine computes with. Each variant has other answers and other blocks."""
+    """What an engine computes with. Each variant produces different outputs and different blocks."""
 
     FIRST = "first"
     NEW_WEIGHTS = "new-weights"
@@ -55,7 +55,7 @@ def generate_turn(session: int, length: int) -> list[int]:
 
 
 def complete(engine: Engine, prompt: list[int], timeout_s: float, fields: dict[str, Any]) -> dict[str, Any]:
-    """Returns an engine's greedy completion, which has the `token_ids` of the answer. Raises `OSError` if the request fails."""
+    """Returns an engine's greedy completion, which has the output's `token_ids`. Raises `OSError` if the request fails."""
     sampling = {"temperature": 0, "max_tokens": ANSWER_TOKENS, "ignore_eos": True, "return_token_ids": True}
     request = {"model": MODEL_NAME, "prompt": prompt} | sampling | fields
     response = json.loads(fetch(f"{engine.url}/v1/completions", request, timeout_s=timeout_s))
@@ -64,20 +64,20 @@ def complete(engine: Engine, prompt: list[int], timeout_s: float, fields: dict[s
 
 @dataclass(frozen=True)
 class Oracle:
-    """The models, and the right answers to the second turns."""
+    """The models, and the correct outputs for the second turns."""
 
     first_model: Path
     new_model: Path
     """A model that differs from `first_model` only in its weights."""
     answers: dict[Variant, list[list[int]]]
-    """The tokens with which the answer to each session must begin."""
+    """The tokens with which each session's output must start."""
 
     @staticmethod
     def create(folder: Path, answers_folder: Path) -> "Oracle":
-        """Writes the models to `folder`. Asks engines for the answers, unless `answers_folder` has them already."""
+        """Writes the models to `folder`. Queries engines for the reference outputs, unless `answers_folder` has them already."""
         first_model = Path(write_tiny_model(folder / "first"))
         new_model = Path(write_tiny_model(folder / "new", seed=1))
-        # The answers depend on the engine, the models, and the prompts and settings of this module.
+        # The outputs depend on the engine, the models, and this module's prompts and settings.
         digest = hashlib.sha256(version("vllm").encode())
         for path in [Path(__file__), *sorted(first_model.iterdir()), *sorted(new_model.iterdir())]:
             digest.update(path.read_bytes())
@@ -92,12 +92,12 @@ class Oracle:
         return oracle
 
     def is_right(self, variant: Variant, session: int, answer: list[int]) -> bool:
-        """Returns whether an engine of a variant could have given this answer without a store."""
+        """Returns whether an engine with this variant could have produced this output without a store."""
         expected = self.answers[variant][session]
         return answer[: len(expected)] == expected
 
     def _check_variants_differ(self) -> None:
-        """Raises `RunError` if the answers could not show that an engine has used the blocks of another variant."""
+        """Raises `RunError` if the outputs could not reveal that an engine used another variant's blocks."""
         for variant in (Variant.NEW_WEIGHTS, Variant.OTHER_SETTINGS):
             equal_count = sum(self.is_right(variant, *answer) for answer in enumerate(self.answers[Variant.FIRST]))
             if equal_count > SESSION_COUNT // 4:
@@ -105,7 +105,7 @@ class Oracle:
 
 
 def ask_all_variants(first_model: Path, new_model: Path) -> dict[str, list[list[int]]]:
-    """Starts an engine of each variant, and returns its answers by the name of the variant."""
+    """Starts an engine for each variant, and returns its outputs, keyed by variant name."""
     variants = {
         Variant.FIRST: (first_model, ()),
         Variant.NEW_WEIGHTS: (new_model, ()),
@@ -122,7 +122,7 @@ def ask_all_variants(first_model: Path, new_model: Path) -> dict[str, list[list[
 
 
 def ask_second_turns(engine: Engine) -> list[list[int]]:
-    """Returns the answer to each second turn, up to its first token that rounding could change."""
+    """Returns the output for each second turn, up to its first token that rounding could change."""
     answers = []
     for session in range(SESSION_COUNT):
         fields = {"logprobs": 2, "return_tokens_as_token_ids": True}

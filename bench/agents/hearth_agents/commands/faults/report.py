@@ -1,4 +1,4 @@
-"""The results of runs, and the report that compares them."""
+"""Run results, and the report that compares them."""
 
 import inspect
 from collections import defaultdict
@@ -26,7 +26,7 @@ OVERVIEW_LEGEND = (
 
 @dataclass(frozen=True)
 class Cell:
-    """A store with its default or its safest settings, in one event. The fields have the names of the command line."""
+    """A store with its default or its safest settings, in one event. The fields use the command-line names."""
 
     store: str
     settings: str
@@ -53,11 +53,11 @@ class Cell:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The figures of one run."""
+    """One run's results."""
 
     run_s: int
     error: str = ""
-    """Why the run has no figures, if it has none."""
+    """Why the run has no results, if it has none."""
     requests: int = 0
     wrong_answers: int = 0
     failures: dict[str, int] = field(default_factory=dict)
@@ -71,12 +71,12 @@ class Outcome:
 
     @property
     def failed_requests(self) -> int:
-        """The number of requests with an error or without an answer in time."""
+        """The number of requests that failed or timed out."""
         return sum(self.failures.values())
 
     @property
     def is_harmless(self) -> bool:
-        """Whether the run has ended, and all requests have got the right answer."""
+        """Whether the run finished, and every request got the correct output."""
         return not (self.error or self.wrong_answers or self.failures)
 
     def describe(self) -> str:
@@ -104,12 +104,14 @@ class RunRecord:
 
     @staticmethod
     def from_json(line: dict[str, Any]) -> "RunRecord":
-        """Returns the record of a line. Raises `KeyError` or `TypeError` if it is none."""
+        """Parses a line into a record. Raises `KeyError` or `TypeError` if the line is not a record."""
         return RunRecord(Cell(**line["cell"]), line["repetition"], line["release"], Outcome(**line["outcome"]))
 
 
 def format_report(records: list[RunRecord], missing_stores: dict[str, str], requested_events: list[str]) -> str:
-    """Returns a table for each event that is requested or has runs. `missing_stores` says why each of them could not run."""
+    """Returns a table for each event that is requested or has runs. `missing_stores` gives the reason why each missing store
+    could not run.
+    """
     outcomes: dict[Cell, list[Outcome]] = defaultdict(list)
     for record in records:
         outcomes[record.cell].append(record.outcome)
@@ -135,7 +137,7 @@ def format_report(records: list[RunRecord], missing_stores: dict[str, str], requ
 
 
 def count_cells_without_runs(events: list[str], outcomes: dict[Cell, list[Outcome]]) -> int:
-    """Returns the number of rows that the tables of these events lack."""
+    """Returns the number of rows missing from these events' tables."""
     cells = [Cell(store, settings, event) for store in STORES for settings in (DEFAULTS, SAFEST) for event in events]
     return sum(cell.is_possible and cell not in outcomes for cell in cells)
 
@@ -233,7 +235,7 @@ def format_figures(cell: Cell, outcomes: list[Outcome]) -> list[str]:
 
 
 def format_longest_request(times_s: list[float]) -> str:
-    """Returns the longest request of each run as a median. A request that was given up has no duration."""
+    """Returns the median of each run's longest request. An abandoned request has no duration."""
     unanswered_count = sum(time_s >= REQUEST_SECONDS_MAX for time_s in times_s)
     if unanswered_count == 0:
         return format_median(times_s, "{:.1f} s")
@@ -249,7 +251,7 @@ def format_count(count: int, requests: int) -> str:
 
 
 def find_losses(event: str, settings: str, outcomes: dict[Cell, list[Outcome]]) -> list[str]:
-    """Returns a line for each figure in which a harmless peer with the same kind of settings is clearly better."""
+    """Returns a line for each metric in which a harmless peer with the same kind of settings is clearly better."""
     ours = outcomes.get(Cell("hearth", settings, event))
     if not ours:
         return []

@@ -1,7 +1,7 @@
-"""Namespaces for processes and mounts, in which the benchmark runs itself.
+"""Process and mount namespaces, in which the benchmark runs itself.
 
-When the first process of such a namespace ends, for whatever reason, the kernel kills all others and removes their mounts. So
-not even a frozen store, a mounted disk or a simulated host outlives the command.
+When the first process in such a namespace exits, for whatever reason, the kernel kills all others and removes their mounts.
+So not even a frozen store, a mounted disk or a simulated host outlives the command.
 """
 
 import os
@@ -12,7 +12,7 @@ from pathlib import Path
 from ...processes import find_program
 
 PRIVATE_FOLDERS = "mkdir -p /run/netns && mount -t tmpfs tmpfs /run/netns && mount -t tmpfs tmpfs /dev/shm"
-"""Named network namespaces and shared memory are files in these folders, which would outlive their processes."""
+"""Named network namespaces and shared memory are files in these directories, which would outlive their processes."""
 
 
 def is_in_sandbox() -> bool:
@@ -21,7 +21,7 @@ def is_in_sandbox() -> bool:
 
 
 def run_in_sandbox(folder: Path) -> int:
-    """Repeats this command in new namespaces, with its temporary files in `folder`. Returns its exit status."""
+    """Re-executes this command in new namespaces, with its temporary files in `folder`. Returns its exit status."""
     command = [
         *(find_program("setpriv"), "--pdeathsig", "KILL"),
         *(find_program("unshare"), "--mount", "--pid", "--mount-proc", "--kill-child"),

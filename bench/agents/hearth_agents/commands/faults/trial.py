@@ -21,7 +21,7 @@ RETURN_ORDER = Random(0).sample(range(SESSION_COUNT), SESSION_COUNT)
 
 
 def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Outcome:
-    """Makes one run. If a store does not start or hangs, the outcome says so, and all processes still end."""
+    """Executes one run. If a store does not start or hangs, the outcome records that, and all processes are still terminated."""
     event = EVENTS[cell.event]
     settings = StoreSettings(MEMORY_BYTES, event.disk_bytes, is_safest=cell.settings == SAFEST, has_tenants=event.has_tenants)
     began = time.monotonic()
@@ -48,7 +48,7 @@ def measure(cell: Cell, oracle: Oracle, timeout_s: int, log_folder: Path) -> Out
 
 
 def summarize(cluster: Cluster, replies: list[Reply], run_s: float) -> Outcome:
-    """Returns the figures of the second turns, and of those that were sent during the event."""
+    """Returns the results for the second turns, and for those that were sent during the event."""
     all_replies = cluster.background_replies + replies
     # The sessions of a background load have stored their tokens anew, so they cannot show what the store has kept.
     if cluster.background_replies:

@@ -1,8 +1,8 @@
-"""Sessions that return to two hosts after a restart of their engines, behind Hearth's gateway and other routers.
+"""Sessions that return to two hosts after their engines restart, behind Hearth's gateway and other routers.
 
-Each host has a node and an engine, and a limited link connects the hosts. The first turn of a session goes directly to a random
-engine, which stores it on its own node. Then both engines restart and the routers start, so only the directory knows the host of
-a session. Each session returns once, through one router, because its return changes the caches and the store.
+Each host has a node and an engine, and a limited link connects the hosts. A session's first turn goes directly to a random
+engine, which stores it on its local node. Then both engines restart and the routers start, so only the directory knows a
+session's host. Each session returns once, through one router, because its return changes the caches and the store.
 """
 
 import asyncio
@@ -37,11 +37,11 @@ SHARE_MIN = 0.9
 CACHE_SESSIONS = 6
 """Sessions that fit into the cache of an engine."""
 ROUND_SESSIONS = 10
-"""Sessions that a router serves before the next router has its turn."""
+"""Sessions that one router serves before the benchmark switches to the next."""
 SAVE_SECONDS_MAX = 60
-"""Longest wait for the blocks of the first turns, which an engine may still be saving after its answer."""
+"""Timeout for the first turns' blocks, which an engine may still be saving after it responds."""
 OMITTED_TOKENS = 8
-"""The stored end of a prompt leaves out at least this many tokens (docs/internals/snapshots.md)."""
+"""An end-of-prompt snapshot omits at least this many tokens (docs/internals/snapshots.md)."""
 PEERS = {"round-robin": RoundRobinRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
 TITLES = {
     "first": "Hearth's gateway, first sessions",
@@ -60,7 +60,7 @@ COLUMNS = {
     "p90 (ms)": ("first_token_p90_ms", ",.0f"),
     "mean (ms)": ("first_token_mean_ms", ",.0f"),
 }
-"""The name of a figure and its format, by the title of its column."""
+"""Each result's name and format, keyed by column title."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,7 @@ class RequestRecord:
     stored_on: int
     """Index of the host that stores the session."""
     served_on: int
-    """Index of the host whose engine has answered."""
+    """Index of the host whose engine served the request."""
     prompt_tokens: int
     cached_tokens: int
     first_token_ms: float
@@ -80,14 +80,14 @@ class RequestRecord:
 
 @dataclass
 class Contender:
-    """A row of the table: the sessions of one router, and their results."""
+    """A table row: one router's sessions and their results."""
 
     name: str
     sessions: list[StoredSession]
     returned: list[ReturnedSession] = field(default_factory=list)
     link_bytes: int = 0
     unrouted_count: int = 0
-    """Requests that a gateway has placed by their session, because it had no answer of the router."""
+    """Requests that a gateway placed by session, because it had no response from the router."""
 
     def measure(self, router: Router, network: Network, count: int) -> None:
         """Lets the next `count` sessions return. No other requests may run meanwhile, because they would use the link too."""
@@ -100,7 +100,7 @@ class Contender:
         self.unrouted_count += count_unrouted(router) - unrouted_before
 
     def summarize(self, engine_blocks: list[set[tuple[int, ...]]]) -> dict[str, Any]:
-        """Returns the figures. `engine_blocks` has the blocks that each engine has cached since its restart."""
+        """Returns the results. `engine_blocks` has the blocks that each engine has cached since its restart."""
         requests = [self._record(returned, engine_blocks) for returned in self.returned]
         times_ms = [request.first_token_ms for request in requests]
         with_idle_host = [request for request in requests if not is_storing_host_busy(request, requests)]
@@ -187,7 +187,7 @@ def run(options: Namespace, folder: Path) -> None:
 
 
 def generate_contenders(options: Namespace, model: str) -> list[Contender]:
-    """Returns the rows of the table, each with sessions of its own."""
+    """Returns the table rows, each with its own sessions."""
     tokenize = load_tokenizer(model)
     names = dict.fromkeys(["first", "gateway", *options.routers])
     contenders: list[Contender] = []
@@ -235,7 +235,7 @@ def store_sessions(store: HearthStore, group: EngineGroup, sessions: list[Stored
 
 
 def count_stored_blocks(prompt_tokens: int) -> int:
-    """Returns how many blocks a node stores for a new prompt: its segments, and a checkpoint if it ends within a segment."""
+    """Returns how many blocks a node stores for a new prompt: its segments, and a snapshot if it ends within a segment."""
     block_count = prompt_tokens // SEGMENT_TOKENS
     stored_end = (prompt_tokens - OMITTED_TOKENS) // BLOCK_TOKENS * BLOCK_TOKENS
     if stored_end % SEGMENT_TOKENS != 0:
@@ -266,7 +266,7 @@ def measure(cleanup: ExitStack, network: Network, group: EngineGroup, contenders
 
 
 def start_router(cleanup: ExitStack, group: EngineGroup, name: str) -> Router:
-    """Starts a router in the namespace of the clients."""
+    """Starts a router in the clients' namespace."""
     router: Router
     if name == "gateway":
         router = HearthGateway(group)
@@ -298,7 +298,7 @@ def is_storing_host_busy(request: RequestRecord, requests: list[RequestRecord]) 
 
 
 def format_results(results: dict[str, dict[str, Any]]) -> str:
-    """Returns the figures as Markdown."""
+    """Returns the results as Markdown."""
     rows = []
     for name, result in results.items():
         figures = [format(result[key], style) for key, style in COLUMNS.values()]

@@ -8,15 +8,15 @@ from ...engines import Engine
 from ...sessions import BLOCK_TOKENS
 
 REPLAY_TIMEOUT_MS = 30_000
-"""Longest wait for the next batch of a replay. An engine that does not answer must not block the run."""
+"""Timeout for the next replay batch. An unresponsive engine must not block the run."""
 
 
 def read_cached_blocks(engine: Engine) -> set[tuple[int, ...]]:
-    """Returns the tokens of each block that an engine has had in its own cache since its start, from the replay of its KV events.
-    They show which prompts the engine has served, behind any router.
+    """Returns the tokens of each block that an engine has had in its prefix cache since its start, from the replay of its KV
+    events. They show which prompts the engine has served, behind any router.
 
     Raises:
-        RunError: The engine does not answer.
+        RunError: The engine does not respond.
     """
     blocks: set[tuple[int, ...]] = set()
     with zmq.Context() as context, context.socket(zmq.DEALER) as socket:

@@ -43,7 +43,7 @@ class StoredSession:
         return cls(host=random.randrange(2), first=first, second=second)
 
     def last_block(self) -> tuple[int, ...]:
-        """Returns the tokens of the last complete block of the returning request."""
+        """Returns the tokens in the returning request's last complete block."""
         end = len(self.second.prompt) // BLOCK_TOKENS * BLOCK_TOKENS
         return tuple(self.second.prompt[end - BLOCK_TOKENS : end])
 
@@ -69,13 +69,13 @@ async def send_first_turns(engines: Sequence[Engine], sessions: Sequence[StoredS
 
 
 async def send_in_order(client: ClientSession, engine: Engine, turns: Sequence[Turn]) -> None:
-    """Sends requests to an engine, each after the answer to the previous one."""
+    """Sends requests to an engine, each after the response to the previous one."""
     for turn in turns:
         await ask(client, engine.url, turn.session, turn.request)
 
 
 async def send_second_turns(router: Router, sessions: Sequence[StoredSession]) -> list[ReturnedSession]:
-    """Sends the returning requests at their times, without waiting for earlier answers."""
+    """Sends the returning requests at their times, without waiting for earlier responses."""
     async with open_client() as client:
         tasks = []
         for session in sessions:
@@ -85,7 +85,7 @@ async def send_second_turns(router: Router, sessions: Sequence[StoredSession]) -
 
 
 async def send_second_turn(router: Router, client: ClientSession, session: StoredSession) -> ReturnedSession:
-    """Sends the returning request of one session, and records when it began."""
+    """Sends one session's returning request, and records when it started."""
     began_s = time.monotonic()
     answer = await router.send(client, session.second)
     return ReturnedSession(session, answer, began_s)

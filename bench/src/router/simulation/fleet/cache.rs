@@ -1,8 +1,8 @@
 //! A block cache with LRU eviction, reference counts and retained blocks.
 //!
-//! Blocks without users are in one of two queues, the second of which is for retained blocks. Each queue is
-//! in the order of last use, and of blocks that are used at the same time, the deepest is first. Retained
-//! blocks are only evicted if there are no others, or after their retention has ended.
+//! Blocks without users are in one of two queues, the second of which is for retained blocks. Each queue is ordered by last
+//! use; among blocks used at the same time, the deepest comes first. Retained blocks are only evicted if there are no others,
+//! or after their retention has expired.
 
 use crate::router::simulation::arrivals::BlockNumber;
 
@@ -64,7 +64,7 @@ pub(super) struct BlockCache {
 impl BlockCache {
     /// Creates an empty cache with `capacity` blocks. All block numbers must be below `blocks`.
     pub(super) fn new(capacity: usize, blocks: usize) -> Self {
-        // A memory that the hardware lacks needs no table of all blocks.
+        // A memory tier that the hardware does not have needs no block table.
         let indexed_blocks = if capacity > 0 { blocks } else { 0 };
         Self {
             capacity,
@@ -137,8 +137,8 @@ impl BlockCache {
         !was_ready
     }
 
-    /// Removes a user from `block`, and extends the block's retention to `retention`. After its last user, a complete
-    /// block can be evicted, and an incomplete one is removed at once.
+    /// Removes a user from `block`, and extends the block's retention to `retention`. After its last user, a complete block
+    /// can be evicted, and an incomplete one is removed immediately.
     pub(super) fn release(&mut self, block: BlockNumber, retention: BlockRetention) {
         let Some(index) = self.slot_index(block) else { return };
         let slot = &mut self.slots[index as usize];

@@ -1,5 +1,4 @@
-//! Event loop of the simulation: requests arrive, a router chooses workers, and the workers run in virtual
-//! time.
+//! The simulation's event loop: requests arrive, a router chooses workers, and the workers run in virtual time.
 
 mod cache;
 mod gateway;
@@ -98,9 +97,9 @@ struct FleetRun<'a> {
     router: Box<dyn RequestRouter>,
     /// `None` if the router places each request at its arrival.
     gateway: Option<SimulatedGateway>,
-    /// The number of answers so far.
+    /// The number of responses so far.
     answers: usize,
-    /// The output tokens of the measured answers, and the times before the first and after the last one.
+    /// The output tokens in the measured responses, and the times before the first and after the last one.
     answered_tokens: u64,
     measured_ns: Range<u64>,
     /// Measured requests that have not ended. The load continues for them, so that no wait is cut short.
@@ -128,7 +127,7 @@ impl ServedRequest {
 }
 
 impl Fleet {
-    /// Runs the simulation until the last answer. Equal arguments give equal results.
+    /// Runs the simulation until the last response. Equal arguments give equal results.
     pub(super) fn run(&self, arrivals: &Arrivals, hardware: &Hardware) -> anyhow::Result<FleetOutcome> {
         let store = SimulatedStore::new(hardware, self.workers, arrivals.block_tokens, arrivals.blocks_end());
         let state =
@@ -182,7 +181,7 @@ impl FleetRun<'_> {
         self.handle_effects(0);
     }
 
-    /// Schedules the arrivals with which the simulation begins. If requests have recorded times, these are all arrivals.
+    /// Schedules the arrivals with which the simulation starts. If requests have recorded times, these are all arrivals.
     /// Otherwise they are the first request of each concurrent session, [`SESSION_INTERVAL_S`] apart.
     fn schedule_first_requests(&mut self) {
         match self.state.arrivals.arrival_model {
@@ -388,9 +387,9 @@ impl FleetRun<'_> {
         self.answers += 1;
     }
 
-    /// Schedules the request that follows the answer to `ended`: the next one of its session after the think time, or
-    /// else the first one of a new session. Does nothing if requests have recorded times, because all of those are
-    /// scheduled at the start.
+    /// Schedules the request that follows the response to `ended`: the next one of its session after the think time, or else
+    /// the first one of a new session. Does nothing if requests have recorded times, because all of those are scheduled at
+    /// the start.
     fn schedule_next_request(&mut self, ended: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
         if matches!(arrivals.arrival_model, ArrivalModel::Open { .. }) {

@@ -5,7 +5,7 @@ use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
-/// Interface of a worker to the rest of the simulation.
+/// A worker's interface to the rest of the simulation.
 pub(super) struct FleetState<'a> {
     pub(super) arrivals: &'a Arrivals,
     pub(super) hardware: &'a Hardware,

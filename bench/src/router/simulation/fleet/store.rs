@@ -1,7 +1,7 @@
 //! Model of Hearth's store, which all workers share.
 //!
-//! Computed blocks are available immediately. Writes use no bandwidth, because a prompt is read many times.
-//! Each worker has its own connection for reads, and all of them share the total bandwidth of the store.
+//! Computed blocks are available immediately. Writes use no bandwidth, because a prompt is read many times. Each worker has
+//! its own connection for reads, and all of them share the store's total bandwidth.
 
 use hearth_router::placement::LinkSpeed;
 

@@ -1,10 +1,8 @@
-//! Model of an inference engine: it loads stored blocks of a prompt, computes the rest in chunks, and decodes
-//! concurrently.
+//! Model of an inference engine: it loads a prompt's stored blocks, computes the rest in chunks, and decodes concurrently.
 //!
-//! A request waits until its blocks and its answer fit into memory. Then the stored blocks are loaded and the
-//! others are computed, one chunk per step. Each step also decodes a token for every sequence after its
-//! prefill. An urgent request overtakes others that arrived up to a fixed time earlier, so that no request
-//! waits forever.
+//! A request waits until its blocks and its output fit into memory. Then the stored blocks are loaded and the others are
+//! computed, one chunk per step. Each step also decodes a token for every sequence after its prefill. An urgent request
+//! overtakes others that arrived up to a fixed time earlier, so that no request waits forever.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +31,7 @@ struct Sequence {
     prompt: Prompt,
     /// Number of its tokens in [`SimulatedWorker::queued_tokens`] while it waits.
     queued_tokens: u32,
-    /// Number of blocks for the incomplete end of the prompt and for the answer.
+    /// Number of blocks for the incomplete end of the prompt and for the output.
     answer_blocks: usize,
     /// Number of blocks at the start of the chain that are in GPU memory or are loaded, and need no computation.
     cached_blocks: usize,
@@ -44,7 +42,7 @@ struct Sequence {
     done_tokens: u32,
     /// Time of the prefill so far.
     prefill_s: f64,
-    /// Tokens to decode. The prefill computes the first token of the answer.
+    /// Tokens to decode. The prefill computes the first output token.
     remaining_output_tokens: u32,
 }
 
@@ -159,7 +157,7 @@ impl SimulatedWorker {
         [&self.gpu, &self.host].into_iter().any(|cache| cache.used_blocks() > cache.capacity())
     }
 
-    /// Queues the request `job`, and admits it at once if it is the first in the queue and fits into memory. An urgent
+    /// Queues the request `job`, and admits it immediately if it is the first in the queue and fits into memory. An urgent
     /// request is queued ahead of recent other ones, and its blocks are retained.
     pub(super) fn add_request(
         &mut self,
@@ -207,8 +205,8 @@ impl SimulatedWorker {
         self.admit(now_ns, state);
     }
 
-    /// Handles the end of all loads for `job`: the loaded blocks become usable in GPU memory, are copied to host memory,
-    /// and are reported to the routers. The request is then ready for its prefill, which starts at once if the worker is
+    /// Handles the end of all loads for `job`: the loaded blocks become usable in GPU memory, are copied to host memory, and
+    /// are reported to the routers. The request is then ready for its prefill, which starts immediately if the worker is
     /// idle.
     pub(super) fn finish_load(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
         let sequence =
@@ -232,8 +230,8 @@ impl SimulatedWorker {
         self.start_step(now_ns, state);
     }
 
-    /// Handles the end of step `number`: credits its decoded and prefilled tokens to the requests, and completes the
-    /// prefills and answers that are done. Then admits waiting requests, and starts the next step.
+    /// Handles the end of step `number`: credits its decoded and prefilled tokens to the requests, and completes the prefills
+    /// and responses that are done. Then admits waiting requests, and starts the next step.
     ///
     /// Does nothing if the step was shortened after this event was scheduled, because the step then has a new number.
     pub(super) fn finish_step(&mut self, number: u64, now_ns: u64, state: &mut FleetState<'_>) {
@@ -336,7 +334,7 @@ impl SimulatedWorker {
         LoadPlan::fastest(sequence.prompt, &prefix, &self.prefill)
     }
 
-    /// Acquires the blocks of a request in GPU memory and reserves those of its answer, evicting others if necessary.
+    /// Acquires a request's blocks in GPU memory and reserves its output blocks, evicting others if necessary.
     fn allocate_memory(&mut self, job: u32, now_ns: u64) {
         let sequence = &self.sequences[&job];
         let (cached, missing): (Vec<BlockNumber>, Vec<BlockNumber>) =
@@ -398,7 +396,7 @@ impl SimulatedWorker {
         let decodes;
         let token_s;
         if parts.is_empty() {
-            // Without prefill work, one step decodes until the first answer is complete.
+            // Without prefill work, one step decodes until the first response is complete.
             let remaining_tokens =
                 self.decoding.iter().map(|job| self.sequences[job].remaining_output_tokens);
             let Some(fewest_tokens) = remaining_tokens.min() else { return };
@@ -491,8 +489,7 @@ impl SimulatedWorker {
     }
 
     /// Handles the end of the prefill of `job`, which produces its first token. The computed blocks become usable in GPU
-    /// memory, and are written to host memory and to the store. The request starts decoding if its answer has further
-    /// tokens.
+    /// memory, and are written to host memory and to the store. The request starts decoding if its output has further tokens.
     fn finish_prefill(&mut self, job: u32, now_ns: u64, state: &mut FleetState<'_>) {
         let sequence = self.sequences.get_mut(&job).expect("a request ends after its prefill");
         self.ready.remove(&(sequence.order, job));

@@ -1,4 +1,4 @@
-//! Models of the routing rules of Dynamo and SMG, which weigh cached prefixes against load.
+//! Models of Dynamo's and SMG's routing rules, which weigh cached prefixes against utilization.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ const MATCH_SHARE_MIN: f64 = 0.3;
 /// SMG leaves a worker only if its load is more than this many times the mean.
 const SPILL_RATIO: f64 = 1.5;
 
-/// Chooses the worker with the lowest sum of the blocks to compute and the different blocks of its running requests.
+/// Chooses the worker with the lowest sum of the blocks to compute and the distinct blocks in its running requests.
 ///
 /// *Source*: `worker_logit` of dynamo-kv-router 1.6.1 with the default settings.
 pub(super) struct DynamoCost {

@@ -1,8 +1,8 @@
 //! Hearth's router, with the inputs that it has on a node.
 //!
-//! It receives the engines' events, the complete segments in the store, the calls of the gateway, and the reports of
-//! Hearth's integrations. Of those, only the connector times its prefills, and an engine with a cache in host memory uses
-//! the tier instead. No component reports the speed of decoding, or of loads from host memory.
+//! It receives the engines' events, the complete segments in the store, the gateway's calls, and reports from Hearth's
+//! integrations. Of those, only the connector times its prefills, and an engine with a cache in host memory uses the tier
+//! instead. No component reports decode speed or host memory load speed.
 
 use std::collections::BTreeMap;
 
@@ -187,7 +187,7 @@ fn worker_of(number: usize) -> WorkerRef {
     WorkerRef { id: WorkerId(number as u64), family: FamilyId(0) }
 }
 
-/// Returns the node on the host of a worker. Each worker has a host of its own.
+/// Returns a worker's local node. Each worker has its own host.
 fn node_of(worker: usize) -> NodeId {
     NodeId(worker as u64 + 1)
 }

@@ -1,4 +1,4 @@
-//! Interface of the compared routers: they choose workers and receive notifications from engines.
+//! The common interface for the compared routers: they choose workers and receive notifications from engines.
 
 mod cache_aware;
 mod hearth;

@@ -53,7 +53,7 @@ impl Overlap {
         Self { blocks: FleetIndex::new(workers) }
     }
 
-    /// Returns how many of the first blocks of the last looked up chain are in the GPU memory of `worker`.
+    /// Returns how many leading blocks from the last looked-up chain are in `worker`'s GPU memory.
     fn gpu_prefix(&self, worker: usize) -> u32 {
         self.blocks.held_prefix(BlockLocation::Gpu(worker))
     }

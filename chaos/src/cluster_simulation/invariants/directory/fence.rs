@@ -1,4 +1,4 @@
-//! Fencing of lookups: every node returns only locations at which that incarnation of the node has stored the block.
+//! Lookup fencing: every node returns only locations at which that incarnation of the node has stored the block.
 //!
 //! This holds for stale nodes too (INV-FENCE, INV-PUBLISH).
 
@@ -12,7 +12,7 @@ use crate::world::World;
 use crate::world::block_source::{BLOCKS, block};
 use crate::world::machine::Machine;
 
-/// The state of the check of lookups.
+/// State for the lookup check.
 #[derive(Default)]
 pub(in crate::invariants) struct FencedLookups {
     /// The number of the boot in which each node had each of its incarnations.

@@ -19,7 +19,7 @@ pub(in crate::invariants) struct IncarnationsGrow {
     starts: BTreeMap<NodeId, RegisteredStart>,
 }
 
-/// A boot in which a node has registered, with the latest start count of its folder.
+/// A boot in which a node has registered, with the latest start count from its data directory.
 struct RegisteredStart {
     boot_number: u8,
     start_count: u64,

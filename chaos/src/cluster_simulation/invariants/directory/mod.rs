@@ -1,4 +1,4 @@
-//! Invariants of the directory: incarnations, reports, lookups and claims.
+//! Directory invariants: incarnations, reports, lookups and claims.
 
 mod fence;
 mod incarnations;

@@ -244,7 +244,7 @@ fn are_all_expected(actual: &[ClaimView], expected: &ExpectedClaims) -> bool {
     true
 }
 
-/// Whether a node lacks a claim of the model that cannot have ended.
+/// Whether a node is missing a modelled claim that cannot have ended.
 fn lacks_claim(actual: &[ClaimView], expected: &ExpectedClaims) -> bool {
     for (id, expected_claim) in expected {
         let is_present = actual.iter().any(|claim| claim.block == *id);

@@ -1,7 +1,7 @@
 //! A simple model of the directory, which every node's directory must equal (INV-IDEMPOTENT, INV-FENCE).
 //!
-//! The model follows from the committed log: each report is applied once and in order, reports of earlier incarnations
-//! are ignored, and a resync keeps the blocks that both the returning node and the directory have.
+//! The model follows from the committed log: each report is applied once and in order, reports from earlier incarnations are
+//! ignored, and a resync keeps the blocks that both the returning node and the directory have.
 //!
 //! *Source*: `proto/proto/hearth/v1/command.proto`, BlockReport, ResyncNode and PurgeReplicas.
 
@@ -159,9 +159,9 @@ impl ReportsAppliedOnce {
         replicas.tiers.retain(|_, tiers| *tiers != 0);
     }
 
-    /// Applies a resync command to the model: in the ranges that the command covers, drops the replicas whose digests
-    /// differ from those of the node, and marks the ranges as in sync. Ignores a command that neither begins a resync nor
-    /// continues one where the previous command ended.
+    /// Applies a resync command to the model: in the ranges that the command covers, drops the replicas whose digests differ
+    /// from those of the node, and marks the ranges as in sync. Ignores a command that neither starts a resync nor continues
+    /// one where the previous command ended.
     fn apply_resync(&mut self, resync: &v1::ResyncNode) {
         let replicas = self.replicas_by_node.entry(NodeId(resync.node_id)).or_default();
         if replicas.is_outdated(resync.incarnation, resync.sequence) {
@@ -283,13 +283,13 @@ fn hash(block: &Fingerprint) -> u64 {
     block.words[1] ^ u64::from(block.namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Returns the range of a block, which the first byte of its hash selects.
+/// Returns a block's range, which is selected by the first byte of its hash.
 fn range_of(block: &Fingerprint) -> usize {
     let [first_byte, ..] = hash(block).to_be_bytes();
     usize::from(first_byte)
 }
 
-/// Returns the part of its range that a block is in, which the first bits of the second byte of its hash select.
+/// Returns a block's part within its range, which is selected by the leading bits in its hash's second byte.
 fn part_of(block: &Fingerprint, parts: usize) -> usize {
     let [_, second_byte, ..] = hash(block).to_be_bytes();
     usize::from(second_byte) * parts / RANGES

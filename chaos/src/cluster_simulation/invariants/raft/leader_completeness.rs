@@ -40,7 +40,7 @@ impl LeaderCompleteness {
     ) -> Result<(), String> {
         let Some(leadership) = view.leads else { return Ok(()) };
         let Some(last) = committed.last_entry(view.group) else { return Ok(()) };
-        // A deposed leader that does not know of its successor may lack the successor's entries.
+        // A deposed leader that has not learned about its successor may be missing the successor's entries.
         if last.leader > leadership {
             return Ok(());
         }

@@ -35,7 +35,7 @@ struct EntryContent {
     previous_leader: Option<LeaderView>,
 }
 
-/// The log of one group in one data folder of one machine.
+/// One group's log in one data directory on one machine.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct LogId {
     machine: usize,
@@ -75,7 +75,7 @@ impl LogMatching {
             return Ok(());
         }
 
-        // Applied entries do not change, so the next check begins with the last of them.
+        // Applied entries do not change, so the next check starts with the last of them.
         let from_index = applied_index.max(tail.from_index);
         ids.retain(|id| id.index >= from_index);
         *tail = LogTail { from_index, ids };

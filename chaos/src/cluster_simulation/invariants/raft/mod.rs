@@ -1,4 +1,4 @@
-//! Invariants of Raft: logs, votes, leaders, and the durability of acknowledged writes.
+//! Raft invariants: logs, votes, leaders, and the durability of acknowledged writes.
 
 mod acknowledged_writes;
 mod committed_entries;

@@ -97,7 +97,7 @@ fn keeps_vote(
     let machine =
         world.machines.iter().find(|machine| machine.node_id() == Some(voter) && machine.may_vote());
     let Some(machine) = machine else {
-        // A node that has lost its folder never votes again, so it cannot help another leader.
+        // A node that has lost its data directory never votes again, so it cannot help another leader.
         return true;
     };
     let vote = match writes {

@@ -1,4 +1,4 @@
-//! Invariants of pins and pin quotas.
+//! Pin and pin quota invariants.
 
 mod namespaces;
 mod pin_quota;

@@ -1,4 +1,4 @@
-//! A model of pins and pin quotas after each entry of the control group, derived from the outcomes.
+//! A model of pins and pin quotas after each control group entry, derived from the outcomes.
 //!
 //! Pins, quotas and reads are checked against it; it is not an invariant itself.
 
@@ -144,7 +144,7 @@ impl NamespaceState {
         self.pins.get(&(namespace, pin_id.clone()))
     }
 
-    /// Returns the pins of a namespace in the form of an RPC response.
+    /// Returns a namespace's pins in the form of an RPC response.
     pub(in crate::invariants) fn list_pins(&self, namespace: u32) -> Vec<v1::Pin> {
         let mut listed = Vec::new();
         for ((pin_namespace, pin_id), pin) in &self.pins {
@@ -160,7 +160,7 @@ impl NamespaceState {
         listed
     }
 
-    /// Returns the total size of the pins of a namespace.
+    /// Returns the total size of a namespace's pins.
     pub(in crate::invariants) fn pinned_bytes(&self, namespace: u32) -> u64 {
         let pins = self.pins.iter().filter(|((pin_namespace, _), _)| *pin_namespace == namespace);
         pins.map(|(_, pin)| pin.size_bytes).sum()

@@ -1,5 +1,5 @@
-//! Pin quotas: no pin exceeds the quota of its namespace, and none within the quota is refused. Every node counts the
-//! same pinned bytes (INV-PIN, INV-TENANT).
+//! Pin quotas: no pin exceeds its namespace's quota, and none within the quota is refused. Every node counts the same pinned
+//! bytes (INV-PIN, INV-TENANT).
 //!
 //! *Source*: docs/internals/invariants.md; `proto/proto/hearth/v1/command.proto`, NamespaceSpec.
 
@@ -49,7 +49,7 @@ impl PinQuota {
     /// Checks that a node reports the pinned bytes and quotas that the model has at the node's index of the control log.
     /// Skips a node that is ahead of the model, or whose index has not changed since its last comparison.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
-        // The node may answer from a relayed copy of the control state, which is ahead of its own log.
+        // The node may respond from a relayed copy of the control state, which is ahead of its own log.
         let applied_index = node.cluster.control_index();
         let Some(state) = namespaces.state_after(applied_index) else { return Ok(()) };
         let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);

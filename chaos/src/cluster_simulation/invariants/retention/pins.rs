@@ -1,5 +1,5 @@
-//! Lifetime of pins: an acknowledged pin exists on every node until it is removed or expires by replicated time, and on
-//! none afterwards, despite crashes and snapshots (INV-PIN).
+//! Pin lifetime: an acknowledged pin exists on every node until it is removed or expires by replicated time, and on none
+//! afterwards, despite crashes and snapshots (INV-PIN).
 //!
 //! *Source*: docs/internals/invariants.md; `proto/proto/hearth/v1/command.proto`, PinBlocks.
 
@@ -111,7 +111,7 @@ impl PinLifetimes {
     /// Checks that a node lists the pins that the model has at the node's index of the control log. Skips a node that is
     /// ahead of the model, or whose index has not changed since its last comparison.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
-        // The node may answer from a relayed copy of the control state, which is ahead of its own log.
+        // The node may respond from a relayed copy of the control state, which is ahead of its own log.
         let applied_index = node.cluster.control_index();
         let Some(state) = namespaces.state_after(applied_index) else { return Ok(()) };
         let checked_before = self.last_checked.insert(node.machine.boot(), applied_index);

@@ -1,9 +1,9 @@
-//! The check of failover: no acknowledged report, claim or pin is lost, and writes resume soon after the loss of a leader.
+//! The failover check: no acknowledged report, claim or pin is lost, and writes resume soon after the loss of a leader.
 //!
 //! A writer reports one new block after another to the directory, with consecutive sequence numbers. If an acknowledged
-//! report were lost, the next one would be rejected with a gap. After a fault of a leader, the measured time ends when a
-//! write is acknowledged that started after the fault. Each such fault is a round, in which blocks are also claimed, put
-//! and pinned.
+//! report were lost, the next one would be rejected with a gap. After a leader fault, the measured outage ends when a write
+//! that started after the fault is acknowledged. Each such fault is a round, in which blocks are also claimed, put and
+//! pinned.
 
 mod claims_and_pins;
 mod writer;
@@ -98,7 +98,7 @@ impl FailoverChecker {
         self.claims_and_pins.renew_claims(&client, cluster.clock_advance).await
     }
 
-    /// Records for how long the writes of one `kind` were unavailable after `fault`, for the figures of the report.
+    /// Records how long writes of one `kind` were unavailable after `fault`, for the report.
     fn record_outage(&mut self, fault: &ActiveFault, kind: &'static str, outage: Duration) {
         self.outages.entry((fault.fault, kind)).or_default().push(outage);
     }
@@ -201,7 +201,7 @@ async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether `node` answers, and each of its groups has applied its log at least up to the index that `indexes` has for the
+/// Whether `node` responds, and each of its groups has applied its log at least up to the index that `indexes` has for the
 /// group's id.
 async fn has_applied(cluster: &FaultCluster, node: usize, indexes: &BTreeMap<u32, u64>) -> bool {
     let Ok(status) = cluster.processes.status(node).await else { return false };

@@ -1,5 +1,4 @@
-//! A writer that continues during faults: it sends one report after another and repeats each until it is
-//! acknowledged.
+//! A writer that continues during faults: it sends one report after another and retries each until it is acknowledged.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +18,7 @@ use crate::driver::tasks::WorkloadTasks;
 
 /// Id of the reporting node, which does not exist.
 const REPORTER_NODE_ID: u64 = 1 << 40;
-/// Time after which a call is repeated with another node, because a paused node does not answer.
+/// Time after which a call is retried on another node, because a paused node does not respond.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Pause if no leader is known. It is short, because it adds to the measured time without writes.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
@@ -39,7 +38,7 @@ struct AcknowledgedReport {
 }
 
 impl Writer {
-    /// Spawns the task that reports one new block after the other to the directory, and returns at once.
+    /// Spawns the task that reports one new block after the other to the directory, and returns immediately.
     pub(super) fn start(nodes: watch::Receiver<NodeChannels>) -> Self {
         let no_report = AcknowledgedReport { sequence: 0, sent_at: Instant::now() };
         let (sender, acknowledged) = watch::channel(no_report);
@@ -105,9 +104,9 @@ impl WriterTask {
         Ok(())
     }
 
-    /// Sends the report `sequence` until the directory acknowledges it, following the nodes' hints at the leader or else
-    /// trying the next node. A repeated report has no effect, so retries are safe. Fails if the directory answers with a
-    /// gap, which means that it has lost an acknowledged report.
+    /// Sends the report `sequence` until the directory acknowledges it, following the nodes' leader hints or else trying the
+    /// next node. A repeated report has no effect, so retries are safe. Fails if the directory responds with a gap, which
+    /// means that it has lost an acknowledged report.
     async fn write(&mut self, sequence: u64) -> anyhow::Result<()> {
         loop {
             let nodes = self.nodes.borrow().clone();
@@ -126,7 +125,7 @@ impl WriterTask {
                 Ok(Ok(Some(Answer::NotLeader(hint) | Answer::Unknown(hint)))) => {
                     nodes.position_of(&hint.leader_address)
                 }
-                // The call has timed out or failed, or its answer is empty.
+                // The call has timed out or failed, or its response is empty.
                 _ => None,
             };
 

@@ -85,7 +85,7 @@ enum Attempt {
     Replied(Reply),
     /// The operation was certainly not applied, so another node can be tried.
     NotApplied {
-        /// Position of the node that the answer names as the leader.
+        /// Position of the node that the response names as the leader.
         leader: Option<usize>,
     },
     Unknown,
@@ -213,7 +213,7 @@ impl RecordingClient {
     }
 
     /// Sends an operation to one node: a read as a lookup, and any other operation as a command. The outcome is unknown if
-    /// there is no answer by `deadline`.
+    /// there is no response by `deadline`.
     async fn attempt(&self, node: usize, key: usize, operation: &Operation, deadline: Instant) -> Attempt {
         let reporter = &self.reporters[key];
         let attempt = async {
@@ -225,8 +225,8 @@ impl RecordingClient {
         tokio::time::timeout_at(deadline, attempt).await.unwrap_or(Attempt::Unknown)
     }
 
-    /// Proposes a command to one node, and classifies the answer. The command is certainly not applied only if the node is
-    /// not the leader or lacks the group, as a cold node does, or if the request was never sent.
+    /// Proposes a command to one node, and classifies the response. The command is certainly not applied only if the node is
+    /// not the leader or does not have the group, as a cold node does, or if the request was never sent.
     async fn propose(&self, node: usize, group: GroupId, command: v1::Command) -> Attempt {
         match self.nodes.propose(node, group, command).await {
             Ok(Some(Answer::Applied(applied))) => {

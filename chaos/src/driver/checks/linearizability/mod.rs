@@ -1,4 +1,4 @@
-//! The check of linearizability (INV-LINEAR): clients record the start, the end and the reply of each operation, and
+//! The linearizability check (INV-LINEAR): clients record each operation's start time, end time and reply, and
 //! `crate::linearizability` searches for an order that explains every reply.
 //!
 //! Lookups omit the blocks of a reporter that is declared down, which the search does not model. The history therefore

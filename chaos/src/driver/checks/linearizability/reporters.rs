@@ -24,7 +24,7 @@ use crate::driver::cluster::NODES_MAX;
 
 /// Interval of heartbeats. Several can be lost before a node counts as down.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS / 12);
-/// Timeout of each call, because a paused node does not answer.
+/// Timeout for each call, because a paused node does not respond.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_000);
 const _: () = assert!(
     CALL_TIMEOUT.as_millis() + HEARTBEAT_INTERVAL.as_millis() < NODE_DOWN_AFTER_MS as u128,
@@ -78,7 +78,7 @@ pub(super) fn send_heartbeats(
     reporters: &Arc<Vec<Reporter>>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    // Each possible node has a task of its own, so that a node that does not answer delays no heartbeat to another one.
+    // Each possible node has its own task, so that an unresponsive node does not delay heartbeats to other nodes.
     for node in 0..NODES_MAX {
         let nodes = nodes.clone();
         let reporters = Arc::clone(reporters);
@@ -113,7 +113,7 @@ async fn send_heartbeats_once(nodes: &NodeChannels, node: usize, reporters: &[Re
     }
 }
 
-/// Whether at least one node answers, and all nodes that answer list every reporter as up. That proves that no reporter was
+/// Whether at least one node responds, and all nodes that respond list every reporter as up. That proves that no reporter was
 /// ever declared down, because reporters never register again.
 pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> bool {
     let mut has_answer = false;

@@ -1,6 +1,6 @@
 //! `connect`: starts Claude Code or Codex with the settings for a gateway's model, in place of this process.
 //!
-//! All settings are variables and flags, so no file of the user changes. `models.rs` reads the gateway's models.
+//! All settings are variables and flags, so no user file changes. `models.rs` reads the gateway's models.
 
 mod models;
 
@@ -115,7 +115,7 @@ impl AgentSettings {
             ("CLAUDE_STREAM_IDLE_TIMEOUT_MS", IDLE_TIMEOUT_MS.to_string()),
             // Without this, a provider or a key in the user's `settings.json` would replace the gateway's.
             ("CLAUDE_CODE_PROVIDER_MANAGED_BY_HOST", "1".into()),
-            // Turns off telemetry and error reports, which would leave the user's network.
+            // Disables telemetry and error reports, which would leave the user's network.
             ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", "1".into()),
         ];
         let mut variables = BTreeMap::from(texts.map(|(name, text)| (name, VariableValue::Text(text))));

@@ -1,4 +1,4 @@
-//! The choice of a model among those that a gateway lists.
+//! Model selection from a gateway's model list.
 
 use std::sync::Arc;
 use std::time::Duration;

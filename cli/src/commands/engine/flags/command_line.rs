@@ -1,7 +1,7 @@
-//! The arguments of an engine: those of the user, and the flags that Hearth adds.
+//! An engine's command line: the user's arguments, and the flags that Hearth adds.
 //!
-//! Flags are named without their leading dashes. They are read as the parsers of vLLM and SGLang read them: with a value
-//! after a space or `=`, with dashes or underscores, and the last of several wins.
+//! Flags are named without their leading dashes. They are parsed as vLLM and SGLang parse them: with a value after a space or
+//! `=`, with dashes or underscores, and the last of several wins.
 
 use std::collections::BTreeMap;
 
@@ -68,10 +68,10 @@ struct FlagUse {
 }
 
 impl CommandLine {
-    /// Takes the arguments that follow the engine's program, and reads the file of flags that they name.
+    /// Takes the arguments that follow the engine's command, and reads the config file that they name.
     ///
     /// # Errors
-    /// That file has no valid flags. The engine may still accept it, and the flags of Hearth would then replace its values.
+    /// That file has no valid flags. The engine may still accept it, and Hearth's flags would then replace its values.
     pub(crate) fn new(mut own_words: Vec<String>) -> Result<Self, BadRequest> {
         let flags_end = own_words.iter().position(|word| word == "--").unwrap_or(own_words.len());
         let trailing_words = own_words.split_off(flags_end);
@@ -88,7 +88,7 @@ impl CommandLine {
         Ok(command)
     }
 
-    /// Returns the path of the engine's YAML file of flags. Dynamo's worker for SGLang can use one section of a file.
+    /// Returns the path of the engine's YAML config file. Dynamo's SGLang worker can use one section of a file.
     ///
     /// *Source*: `dynamo.sglang` 1.6.1.
     fn config_file(&self) -> Option<(String, Option<String>)> {

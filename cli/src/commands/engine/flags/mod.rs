@@ -18,9 +18,8 @@ pub(super) use self::command_line::{CommandLine, quote_for_shell};
 use crate::args::{Engine, EngineSettings};
 use crate::exit::BadRequest;
 
-/// Distance from the port of an engine's KV events to that of their replay. Each data-parallel rank adds its number to both
-/// ports, and a host has at most this many ranks. By this distance, the adapter for vLLM recognizes an endpoint that it must
-/// bind.
+/// Offset from an engine's KV event port to its replay port. Each data-parallel rank adds its number to both ports, and a
+/// host has at most this many ranks. The vLLM adapter uses this offset to recognize an endpoint that it must bind.
 const REPLAY_PORT_OFFSET: u16 = 16;
 
 /// The way in which an adapter reaches the cluster.
@@ -71,7 +70,7 @@ pub(super) fn add_flags(
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Adapter {
     VllmConnector,
-    /// The tier below vLLM's own cache in host memory.
+    /// The tier below vLLM's host memory cache.
     VllmTier,
     SglangHiCache,
     SglangLinker,
@@ -157,9 +156,9 @@ impl fmt::Display for Adapter {
     }
 }
 
-/// Returns the value of `--kv-events-config` that vLLM and SGLang have in common; `None` without `--kv-events-port`.
+/// Returns the `--kv-events-config` value that vLLM and SGLang have in common; `None` without `--kv-events-port`.
 ///
-/// *Source*: `KVEventsConfig` of vLLM 0.32 and SGLang 0.5.23.
+/// *Source*: `KVEventsConfig` in vLLM 0.32 and SGLang 0.5.23.
 fn kv_events_config(
     settings: &EngineSettings,
     command: &mut CommandLine,

@@ -1,11 +1,11 @@
-//! The flags of SGLang, which Dynamo's workers for SGLang accept too.
+//! SGLang flags, which Dynamo's SGLang workers accept too.
 
 use serde_json::{Map, Value, json};
 
 use super::{Adapter, ClusterAccess, CommandLine, FlagError, kv_events_config};
 use crate::args::EngineSettings;
 
-/// Tokens in a page, the unit of storage and lookup. The default of SGLang itself may be 1.
+/// Tokens per page, the unit of storage and lookup. SGLang's own default may be 1.
 const PAGE_TOKENS: u32 = 64;
 /// SGLang waits for a prefetch from the store for a base time, and for a further time for each 1,024 tokens. Fast engines
 /// compute these tokens in that time, so a slow store does not delay requests much. SGLang's defaults are 1 s and 0.25 s.
@@ -83,10 +83,10 @@ fn add_cache_flags(
     add_storage_flags(options, command)
 }
 
-/// Adds the flags that select Hearth as the storage backend of SGLang's hierarchical cache. SGLang reads some keys of the
-/// adapter's `options` itself, so the user's own keys join them.
+/// Adds the flags that select Hearth as the storage backend for SGLang's hierarchical cache. SGLang reads some keys in the
+/// adapter's `options` itself, so the user's keys are merged into them.
 ///
-/// *Source*: `HiCacheStorageConfig` of SGLang 0.5.23.
+/// *Source*: `HiCacheStorageConfig` in SGLang 0.5.23.
 fn add_storage_flags(mut options: Map<String, Value>, command: &mut CommandLine) -> Result<(), FlagError> {
     const CONFIG_FLAG: &str = "hicache-storage-backend-extra-config";
     options.insert("backend_name".into(), json!("hearth"));

@@ -1,9 +1,9 @@
-//! The flags of vLLM, and of Dynamo's workers for vLLM.
+//! Flags for vLLM and for Dynamo's vLLM workers.
 //!
-//! vLLM has one `--kv-transfer-config`, so the user's connectors and that of Hearth become members of a `MultiConnector`.
+//! vLLM has one `--kv-transfer-config`, so the user's connectors and Hearth's connector become members of a `MultiConnector`.
 //! The adapter decides whether Hearth can run beside them, because it knows the model and can report to the cluster.
 //!
-//! *Source*: `KVTransferConfig`, `MultiConnector` and `OffloadingConnector` of vLLM 0.32 and 0.36.
+//! *Source*: `KVTransferConfig`, `MultiConnector` and `OffloadingConnector` in vLLM 0.32 and 0.36.
 
 use serde_json::{Map, Value, json};
 
@@ -35,7 +35,7 @@ pub(super) fn add_flags(
     add_flags_for_role(settings.role, settings, cluster, command)
 }
 
-/// Adds the flags with which a worker of Dynamo uses Hearth. It accepts those of vLLM, and has a flag for its role.
+/// Adds the flags that make a Dynamo worker use Hearth. The worker accepts vLLM's flags, and has a flag for its role.
 ///
 /// *Source*: `dynamo.vllm` 1.6.1.
 pub(super) fn add_dynamo_flags(
@@ -131,7 +131,7 @@ struct Connectors {
     multi: Option<Value>,
     /// The connectors beside which Hearth runs. They come first, because vLLM loads from the first member that has a prompt.
     neighbours: Vec<Value>,
-    /// The connector of vLLM's cache in host memory, of which Hearth becomes a tier.
+    /// The connector for vLLM's host memory cache, to which Hearth is added as a tier.
     offloading: Option<Value>,
 }
 
@@ -188,8 +188,8 @@ impl Connectors {
         if self.offloading.is_some() { Adapter::VllmTier } else { Adapter::VllmConnector }
     }
 
-    /// Returns the value of `--kv-transfer-config`. `options` are those of [`Self::adapter`]. An engine with a `role` and
-    /// without a connector for it gets NIXL.
+    /// Returns the `--kv-transfer-config` value. `options` are for [`Self::adapter`]. An engine with a `role` and without a
+    /// connector for it gets NIXL.
     fn into_config(
         mut self,
         options: Map<String, Value>,
@@ -285,7 +285,7 @@ fn offloading_connector(host_memory_bytes: u64) -> Value {
     connector(OFFLOADING_CONNECTOR, json!({ "cpu_bytes_to_use": host_memory_bytes }))
 }
 
-/// Adds Hearth as the last tier of an `OffloadingConnector`. `options` are those of the tier.
+/// Adds Hearth as the last tier of an `OffloadingConnector`. `options` configure that tier.
 fn with_hearth_tier(mut offloading: Value, mut options: Map<String, Value>) -> Result<Value, FlagError> {
     const TIERING_SPEC: &str = "TieringOffloadingSpec";
     // A subclass of vLLM's connector that passes the served model to the tier.

@@ -1,8 +1,8 @@
-//! Assignment of replicas. Pure: the state of the cluster is an argument.
+//! Replica assignment. Pure: the cluster state is an argument.
 //!
-//! The module answers two questions: which nodes should store a block ([`ReplicaAssignment::choose`]), and which
-//! replicas are missing, with the one node that creates them ([`ReplicaAssignment::find_shortage`]). It neither reads
-//! the directory nor copies blocks nor stores its decisions. A new replica appears in the directory once it exists.
+//! The module decides which nodes should store a block ([`ReplicaAssignment::choose`]), and which replicas are missing, with
+//! the one node that creates them ([`ReplicaAssignment::find_shortage`]). It neither reads the directory nor copies blocks
+//! nor stores its decisions. A new replica appears in the directory once it exists.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 /// How long a new or returned node takes to reach its full weight, unless the policy defines it. Its free capacity would
-/// otherwise attract most new replicas at once.
+/// otherwise attract most new replicas immediately.
 const RAMP_MS_DEFAULT: u64 = 300_000;
 /// Weight of a node that has just started, as a fraction of its full weight.
 const RAMP_WEIGHT_MIN: f64 = 1.0 / 16.0;
@@ -36,7 +36,7 @@ pub struct CandidateNode {
     pub accepts_blocks: bool,
     /// True if the node has a durable tier.
     pub durable: bool,
-    /// Capacity of the node's durable tier, or of its memory if it has no durable tier.
+    /// The node's durable tier capacity, or its memory capacity if it has no durable tier.
     pub capacity_bytes: u64,
     /// The used part of that capacity.
     pub used_bytes: u64,
@@ -44,7 +44,7 @@ pub struct CandidateNode {
     pub up_ms: u64,
 }
 
-/// The replicas of a block on one node.
+/// A block's replicas on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeReplica {
     /// The node that stores the block.
@@ -58,7 +58,7 @@ pub struct NodeReplica {
 /// Nodes in the order in which they should store a block.
 pub type NodeList = SmallVec<[NodeId; 4]>;
 
-/// Missing replicas of a block.
+/// A block's missing replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaShortage {
     /// The node that creates the missing replicas.
@@ -118,8 +118,8 @@ impl WeightedNode {
 }
 
 impl ReplicaAssignment {
-    /// Computes the weight of each node that serves blocks. A new node starts with a small weight and reaches its full
-    /// weight after `ramp_ms`; zero stands for the default.
+    /// Computes the weight of each node that serves blocks. A new node starts with a small weight and reaches its full weight
+    /// after `ramp_ms`; zero means the default.
     pub fn new(storage_nodes: &[CandidateNode], ramp_ms: u64) -> Self {
         let mut zones: Vec<&str> = storage_nodes.iter().map(|candidate| candidate.zone.as_str()).collect();
         zones.sort_unstable();
@@ -170,14 +170,14 @@ impl ReplicaAssignment {
         self.emptiest
     }
 
-    /// Whether a node is in the zone of one of `others`.
+    /// Whether a node shares a zone with any node in `others`.
     pub fn shares_zone(&self, node: NodeId, others: &[NodeId]) -> bool {
         let Some(candidate) = self.find(node) else { return false };
         others.iter().filter_map(|other| self.find(*other)).any(|other| other.zone == candidate.zone)
     }
 
-    /// Returns the nodes that should store a block. The list begins with all `current_nodes` that serve and are not being
-    /// drained, in their order; a writer passes its own node first. Further nodes follow until the list has `replicas`
+    /// Returns the nodes that should store a block. The list starts with all `current_nodes` that serve and are not being
+    /// drained, in their order; a writer passes its local node first. Further nodes follow until the list has `replicas`
     /// nodes, in different zones if possible. Nodes in `avoid` are not added.
     ///
     /// The further nodes are the winners of a race: each node draws a time from a hash of the block and its id, divided
@@ -226,14 +226,14 @@ impl ReplicaAssignment {
         chosen
     }
 
-    /// Returns the missing replicas of a block, up to `replicas`. `None` if none is missing, or if no node can store or
-    /// provide one.
+    /// Returns a block's missing replicas, up to `replicas`. `None` if none is missing, or if no node can store or provide
+    /// one.
     ///
     /// Replicas on drained nodes can be copied but do not count. A block without a durable replica gets no second
     /// replica, but it is copied if only drained nodes have it.
     ///
-    /// All nodes compute the same result from the same replicas, so exactly one of them acts, without coordination.
-    /// While their copies of the directory differ, two may act. The second replica is then refused or evicted.
+    /// All nodes compute the same result from the same replicas, so exactly one of them acts, without coordination. While
+    /// their directory copies differ, two may act. The second replica is then refused or evicted.
     pub fn find_shortage(
         &self,
         fingerprint: &Fingerprint,
@@ -298,7 +298,7 @@ impl ReplicaAssignment {
         self.nodes.iter().any(|candidate| candidate.accepts_blocks && !candidate.memory_is_durable)
     }
 
-    /// Whether the blocks of a node remain there, because it is not being drained.
+    /// Whether a node keeps its blocks, which it does unless it is being drained.
     pub fn keeps_blocks(&self, node: NodeId) -> bool {
         self.find(node).is_some_and(|candidate| candidate.keeps_blocks)
     }

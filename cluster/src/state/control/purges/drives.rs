@@ -1,8 +1,8 @@
-//! The drives of removed and replaced nodes, which keep their blocks out of reach of purges.
+//! Drives from removed and replaced nodes, whose blocks purges cannot reach.
 //!
 //! Such drives count as unerased until they are *released*: their node erases them, a later node starts with them, or an
-//! operator declares them destroyed. The table of nodes never drops a record, so this also covers the nodes that have left
-//! before command version 2 was finalized.
+//! operator declares them destroyed. The node table never drops a record, so this also covers the nodes that left before
+//! command version 2 was finalized.
 
 use hearth_proto::{NodeId, v1};
 use v1::RefusalReason;

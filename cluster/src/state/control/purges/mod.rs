@@ -1,4 +1,4 @@
-//! Purges: the orders to erase blocks, and how far each node has carried them out.
+//! Purges: requests to erase blocks, and each node's progress in applying them.
 
 mod drives;
 
@@ -14,7 +14,7 @@ use crate::state::outcome::{done, not_bootstrapped, refused};
 
 /// Purges that are remembered. Beyond that, the oldest one is forgotten if all members have finished it.
 const PURGES_MAX: usize = 1_024;
-/// Limit of the served names that the refusal of an unknown name lists.
+/// Maximum number of served names listed when an unknown name is refused.
 const LISTED_NAMES_MAX: usize = 8;
 
 impl Control {
@@ -29,11 +29,11 @@ impl Control {
         self.nodes_not_removed().filter(move |node| node.purge_id < id && !node.are_drives_released)
     }
 
-    /// Records an order to all nodes to erase the blocks with a tag, or those of a served model, which it also revokes.
-    /// The nodes carry it out later, and report that with `ReportPurges`.
+    /// Records a request for all nodes to erase the blocks with a tag, or those of a served model, which it also revokes. The
+    /// nodes apply the purge later, and report that with `ReportPurges`.
     ///
-    /// If the list of purges is full, the oldest purge is forgotten. The command is refused while a node has not finished
-    /// that purge.
+    /// If the purge list is full, the oldest purge is forgotten. The command is refused while a node has not finished that
+    /// purge.
     pub(super) fn start_purge(&mut self, purge: &v1::Purge) -> v1::Outcome {
         let tag_lengths: &[usize] = if purge.model.is_some() { &[0] } else { &[4, 8] };
         if !tag_lengths.contains(&purge.tag.len()) || purge.subject.len() > NODE_TEXT_BYTES_MAX {
@@ -87,7 +87,7 @@ impl Control {
             return Err(refused(RefusalReason::Quota, detail));
         }
 
-        // A purge ends the uses of its name. The layouts remain, so that it can be repeated.
+        // A purge ends the tag uses under its name. The layouts remain, so that it can be repeated.
         let names: BTreeSet<&String> =
             self.layouts.of_namespace(namespace).flat_map(|layout| &layout.models).collect();
         if !names.contains(&model.name) && self.epochs.tags_of(model).is_empty() {
@@ -140,9 +140,9 @@ impl Control {
     }
 }
 
-/// Adds a purge to the cluster's list, and removes an earlier purge of the same blocks. The id of the new purge is the
-/// replicated time, or higher if the ids would otherwise not increase. A counter would repeat ids after a recovery that
-/// has lost entries, and nodes would skip those purges.
+/// Adds a purge to the cluster's list, and removes an earlier purge of the same blocks. The new purge id is the replicated
+/// time, or higher if the ids would otherwise not increase. A counter would repeat ids after a recovery that has lost
+/// entries, and nodes would skip those purges.
 pub(super) fn append(cluster: &mut v1::ClusterRecord, purge: v1::Purge) {
     let id = cluster.time_ms.max(last_purge_id(cluster) + 1);
     cluster.purges.retain(|earlier| earlier.tag != purge.tag || earlier.model != purge.model);

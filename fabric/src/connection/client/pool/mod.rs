@@ -1,4 +1,4 @@
-//! Pool of connections to one node: selects the connection for a call, and decides when to open or close one.
+//! Connection pool for one node: selects the connection for a call, and decides when to open or close one.
 //!
 //! Clients and nodes use the same pool. They open the connections themselves, and decide whether a call waits for that.
 
@@ -19,7 +19,7 @@ use crate::transport::Transport;
 /// because sending small blocks together takes fewer system calls.
 const BUSY_BYTES: u64 = 1 << 20;
 
-/// The transport of a connection, and its address if there may be several.
+/// A connection's transport, and its address if there may be several.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TransportEndpoint {
     /// Shared memory.
@@ -39,11 +39,11 @@ pub struct TransferSpec {
     pub locality: Locality,
 }
 
-/// The open connections, the oldest first.
+/// The open connections, oldest first.
 ///
-/// One is enough for shared memory. RDMA has one for each route in use, also beside shared memory. TCP has extra ones while calls
-/// would share one, because a small get would have to wait behind the blocks of a large one, and because public clouds
-/// limit the rate of each connection.
+/// Shared memory needs only one. RDMA has one per route in use, even alongside shared memory. TCP adds connections while
+/// calls would otherwise share one, because a small get would wait behind a large get's blocks, and because public clouds
+/// limit per-connection throughput.
 #[derive(Default)]
 pub struct ConnectionPool {
     connections: Vec<Arc<PooledConnection>>,
@@ -60,7 +60,7 @@ struct PooledConnection {
     was_used: AtomicBool,
 }
 
-/// A connection in use by one call. Dropping the lease removes the call from the connection's load.
+/// A connection in use by one call. Dropping the lease removes the call from the connection's utilization.
 pub struct ConnectionLease {
     pooled: Arc<PooledConnection>,
     bytes: u64,
@@ -69,16 +69,16 @@ pub struct ConnectionLease {
 }
 
 impl ConnectionPool {
-    /// Selects the least loaded connection among those whose device is nearest to the caller's memory; `None`
-    /// if none is open. Of equally loaded ones it takes the oldest, so that extra connections become idle.
+    /// Selects the least busy connection among those whose device is nearest to the caller's memory; `None` if none is open.
+    /// Ties go to the oldest, so that extra connections become idle.
     pub fn lease(&mut self, spec: TransferSpec) -> Option<ConnectionLease> {
         self.remove_closed();
         let least_loaded = self.nearest_to(spec.locality).min_by_key(|pooled| pooled.load_level())?;
         Some(least_loaded.lease(spec.bytes))
     }
 
-    /// Returns the number of connections over which a transfer should be distributed, at least one. It uses the RDMA
-    /// connections that are nearest to its memory, but only as many as get `BUSY_BYTES` each.
+    /// Returns how many connections a transfer should be striped over, at least one. The transfer uses the RDMA connections
+    /// nearest to its memory, but only as many as can each carry `BUSY_BYTES`.
     pub fn stripes(&mut self, spec: TransferSpec) -> usize {
         self.remove_closed();
         let rdma_count = self.nearest_to(spec.locality).filter(|pooled| pooled.is_rdma()).count();
@@ -96,7 +96,7 @@ impl ConnectionPool {
         self.connections.iter().any(|pooled| pooled.is_rdma())
     }
 
-    /// Whether the choice of a connection depends on the location of the caller's memory.
+    /// Whether connection selection depends on where the caller's memory is located.
     pub fn depends_on_locality(&self) -> bool {
         self.connections.iter().any(|pooled| pooled.connection.locality() != Locality::default())
     }
@@ -158,7 +158,7 @@ impl ConnectionPool {
         usize::try_from(load_bytes / BUSY_BYTES + 1).unwrap_or(usize::MAX)
     }
 
-    /// Adds an extra TCP connection and returns its entry, unless calls no longer use TCP.
+    /// Adds an extra TCP connection and returns its entry, unless calls have stopped using TCP.
     fn add_extra(&mut self, connection: Connection) -> Option<Weak<PooledConnection>> {
         let uses_tcp = self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Tcp);
         if !uses_tcp {
@@ -188,8 +188,8 @@ impl ConnectionPool {
         false
     }
 
-    /// Removes the connections of one transport that were opened before a failed call `started`. Newer connections stay,
-    /// because that failure shows nothing about them.
+    /// Removes one transport's connections that were opened before a failed call `started`. Newer connections stay, because
+    /// that failure shows nothing about them.
     pub fn remove_older(&mut self, kind: TransportKind, started: Instant) {
         self.connections
             .retain(|pooled| pooled.connection.transport_kind() != kind || pooled.created > started);
@@ -257,7 +257,7 @@ impl PooledConnection {
 }
 
 impl ConnectionLease {
-    /// The transport and address of the connection.
+    /// The connection's transport and address.
     pub fn endpoint(&self) -> &TransportEndpoint {
         &self.pooled.endpoint
     }

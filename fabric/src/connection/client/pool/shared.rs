@@ -44,15 +44,15 @@ impl SharedPool {
         Self { state: Arc::default(), tcp_connections_max, tasks: Mutex::default() }
     }
 
-    /// Locks the list of connections.
+    /// Locks the connection list.
     pub fn lock(&self) -> MutexGuard<'_, ConnectionPool> {
         self.state.pool.lock()
     }
 
-    /// Starts to open another TCP connection in the background if `lease` shares its connection with large calls, and the
+    /// Starts opening another TCP connection in the background if `lease` shares its connection with large calls, and the
     /// bytes in flight would fill one more. `connect` returns the attempt, which must have a timeout.
     ///
-    /// The connection is closed after `idle_timeout` without a call. A failed attempt pauses the growth for that time.
+    /// The connection is closed after `idle_timeout` without a call. A failed attempt pauses pool growth for that time.
     pub fn grow_if_busy<F>(
         &self,
         lease: &ConnectionLease,
@@ -73,8 +73,8 @@ impl SharedPool {
         });
     }
 
-    /// Exchanges a busy `lease` for a better one, once the connections that are being opened have arrived. Waits at most
-    /// until `wait_max` after the start of the attempts, so that attempts that hang do not delay later calls.
+    /// Exchanges a busy `lease` for a better one, once the connections that are being opened are ready. Waits at most until
+    /// `wait_max` after the attempts started, so that hung attempts do not delay later calls.
     pub async fn lease_after_growth(
         &self,
         lease: ConnectionLease,
@@ -126,7 +126,7 @@ impl SharedPool {
 }
 
 impl PoolState {
-    /// Ends an attempt, which has failed if `connection` is `None`. Returns the new entry of the pool, if there is one.
+    /// Finishes a connection attempt, which failed if `connection` is `None`. Returns the new pool entry, if any.
     fn finish_attempt(
         &self,
         connection: Option<Connection>,

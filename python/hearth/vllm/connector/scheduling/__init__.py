@@ -1,1 +1,1 @@
-"""The decisions and the state of the connector in the scheduler."""
+"""The connector's scheduler-side decisions and state."""

@@ -1,4 +1,4 @@
-"""The pages that requests have, and those that vLLM keeps in its own cache. Positions count tokens."""
+"""The pages that requests hold, and those in vLLM's prefix cache. Positions count tokens."""
 
 from typing import TYPE_CHECKING
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class GpuCacheView:
-    """Reads vLLM's allocator of pages, and changes nothing."""
+    """A read-only view of vLLM's page allocator."""
 
     def __init__(self, shape: CacheShape, identity: EngineIdentity) -> None:
         self.manager: KVCacheManager
@@ -33,25 +33,25 @@ class GpuCacheView:
         return first
 
     def pages_of(self, request: "Request") -> PagesByGroup:
-        """Returns the pages of a request, by group of layers."""
+        """Returns a request's pages, by layer group."""
         if request.is_finished():
             # Other requests may have taken its pages, so only those that vLLM still has in its cache are safe (INV-SAME).
             return self.cached_pages_of(request)
         return [LazyPageNumbers(group_blocks) for group_blocks in self.manager.get_blocks(request.request_id).blocks]
 
     def cached_pages_of(self, request: "Request") -> PagesByGroup:
-        """Returns the pages that the cache has for the tokens of a request, by group of layers."""
+        """Returns the cached pages for a request's tokens, by layer group."""
         return {
             group: CachedPageNumbers(self.manager, group, request.block_hashes, page_tokens // self._shape.hash_tokens)
             for group, page_tokens in self._groups.page_tokens.items()
         }
 
     def states_at(self, request: "Request", end: int) -> dict[int, int]:
-        """Returns the cached page of each group with a state, after `end` tokens. All have the number 0 if one is missing."""
+        """Returns each state group's cached page after `end` tokens. If one is missing, all page numbers are 0."""
         return cached_pages(self.manager, self._groups.states, self._hash_before(request, end))
 
     def has_state(self, request: "Request", end: int, group: int, page: int) -> bool:
-        """Returns whether a page still has the state of a request after `end` tokens."""
+        """Returns whether a page still holds a request's state after `end` tokens."""
         return is_cached_page(self.manager, group, page, self._hash_before(request, end))
 
     def may_be_stale(self, request: "Request") -> bool:

@@ -1,4 +1,4 @@
-"""Counts where the tokens of prompts come from, and estimates the time that loads have saved."""
+"""Counts where prompt tokens come from, and estimates the time that loads have saved."""
 
 from collections import deque
 
@@ -9,11 +9,11 @@ from .machines.steps import Step
 from .request_state import TrackedRequest
 
 UNESTIMATED_LOADS_MAX = 1_024
-"""Limit of the loads that wait for the first measurement of the engine's speed."""
+"""Maximum loads that wait for the first engine speed measurement."""
 
 
 class PromptCounter:
-    """Passes the figures of the scheduler to its reporter."""
+    """Passes the scheduler's metrics to its reporter."""
 
     def __init__(self, reporter: EngineReporter, speed: ComputeSpeed) -> None:
         self._reporter = reporter
@@ -22,10 +22,11 @@ class PromptCounter:
         self._unestimated: deque[tuple[int, int]] = deque(maxlen=UNESTIMATED_LOADS_MAX)
 
     def count_prompt(self, tracked: TrackedRequest) -> None:
-        """Reports how many tokens of a request's prompt came from vLLM's own cache, came from Hearth, and are computed.
+        """Reports how many prompt tokens came from vLLM's prefix cache, came from Hearth, and are computed.
 
-        The request's first step begins at its `first_token`. After a failed load, that is before the planned end of the load, and
-        only the tokens up to it count as loaded. Computed tokens to which none of its `causes` applies count as not stored.
+        The request's first step starts at its `first_token`. After a failed load, that is before the planned end of the load,
+        and only the tokens up to it count as loaded. Computed tokens to which none of its `causes` applies count as not
+        stored.
         """
         first_token = tracked.first_token
         summary = tracked.load.summary
@@ -43,7 +44,7 @@ class PromptCounter:
             self._estimate_loads()
 
     def record_step(self, step: Step, seconds: float) -> None:
-        """Reports the duration of a finished step to the cluster, if most of its tokens were those of prompts.
+        """Reports a finished step's duration to the cluster, if most of its tokens were prompt tokens.
 
         The caller must have added the step to the engine's `ComputeSpeed` already, because this also estimates the time that
         earlier loads have saved.

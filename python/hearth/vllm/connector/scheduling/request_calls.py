@@ -48,12 +48,14 @@ class RequestLookup:
 
 @dataclass
 class RequestCalls:
-    """The lookups and the claim of a request."""
+    """A request's lookups and claim."""
 
     lookup: RequestLookup | None = None
     """The lookup for its load, until it has pages."""
     cached_lookup: RequestLookup | None = None
-    """The lookup of the blocks that it has found in vLLM's cache, until those that the store lacks are queued for a save."""
+    """The lookup for the blocks that the request found in vLLM's prefix cache, until those missing from the store are queued
+    for a save.
+    """
     turn: PrefillClaim | None = None
     """Its claim to compute the missing blocks, or its wait for the engine that has claimed them."""
 

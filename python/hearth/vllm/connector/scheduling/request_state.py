@@ -1,4 +1,4 @@
-"""What the scheduler part of the connector knows about one request."""
+"""What the connector's scheduler part knows about one request."""
 
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class TrackedRequest:
-    """A request of vLLM, its two state machines, and its calls to the cluster."""
+    """A vLLM request, its two state machines, and its calls to the cluster."""
 
     request: "Request"
     hints: Hints
@@ -25,11 +25,11 @@ class TrackedRequest:
     save: SaveMachine = field(default_factory=SaveMachine)
     calls: RequestCalls = field(default_factory=RequestCalls)
     first_token: int = 0
-    """The token at which its first step has begun."""
+    """The token at which the request's first step started."""
     is_counted: bool = False
     """Whether the tokens of its prompt are counted. A request that is preempted starts again, and counts only once."""
 
     @property
     def name(self) -> str:
-        """vLLM's id of the request."""
+        """vLLM's request id."""
         return self.request.request_id

@@ -1,9 +1,9 @@
 """Makes engines that receive the same new prompt compute it once.
 
-An engine claims the first missing block of a prompt before it computes it. In each step, it claims the first block of the
-next step, and it stores the claimed block of the step last: others that wait for it then find all blocks of the step. They
-wait as long as blocks arrive fast enough, and then compute the rest. The blocks of this module are those of Hearth that
-engines claim: the first part of each segment.
+An engine claims a prompt's first missing block before it computes it. In each step, it claims the next step's first block,
+and stores the current step's claimed block last, so that engines waiting for that block then find all the step's blocks. They
+wait as long as blocks arrive fast enough, and then compute the rest. In this module, a block is the Hearth block that engines
+claim: each segment's first part.
 """
 
 import hashlib
@@ -21,10 +21,11 @@ WAIT_STEPS = 4
 """A request waits for new blocks as long as this engine takes to compute this many steps. The other engine has to compute
 and to store them, and the measured speed may be that of shorter prompts."""
 CLAIM_SHARE = 0.1
-"""Limits two waits, as a part of the time to compute the blocks: that for the answer to a claim, and that for all workers of
-another engine to store their parts."""
+"""Bounds two waits, as a fraction of the blocks' compute time: the wait for a claim response, and the wait for another
+engine's workers to store all their parts.
+"""
 CLAIM_STEPS = 4
-"""A claim ends after the time for this many steps."""
+"""A claim expires after the time for this many steps."""
 CLAIM_SECONDS_MIN = 1.0
 """A claim lasts at least this long, however short the steps are."""
 SLOWDOWN_MAX = 2
@@ -40,7 +41,7 @@ FIRST_STEP_SECONDS_MAX = 2
 
 @dataclass
 class PrefillClaim:
-    """The turn of a request to compute the missing blocks of its prompt, or to wait for them."""
+    """A request's claim to compute its prompt's missing blocks, or its wait for them."""
 
     client: AdapterClient
     claimant: bytes
@@ -64,17 +65,17 @@ class PrefillClaim:
     """Until this time, the request repeats a lookup that finds fewer than `stored` blocks. A claim sees only the first part of
     a block, and other workers store their parts a little later."""
     snapshot_end: int = 0
-    """The position of the snapshot whose key is the last of `keys`; 0 if the turn has no snapshot."""
+    """The position of the snapshot whose key is last in `keys`; 0 if the claim has no snapshot."""
 
 
 class SharedPrefill:
-    """Claims the missing blocks of prompts. No method waits."""
+    """Claims missing prompt blocks. No method waits."""
 
     def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int, segment_tokens: int) -> None:
-        """Creates the claims of one engine.
+        """Creates one engine's claim state.
 
-        `step_tokens` is the greatest number of tokens in a step. `timeout_ms` is the time that the cluster gets at least to
-        answer a claim.
+        `step_tokens` is the maximum token count per step. `timeout_ms` is the minimum time that the cluster gets to respond
+        to a claim.
         """
         self._cost = cost
         self._segment_tokens = segment_tokens
@@ -83,13 +84,13 @@ class SharedPrefill:
         self._engine = os.urandom(16)
         # Pauses the claims after the cluster could not decide about one.
         self._backoff = Backoff()
-        # The claimants of requests that ended early, by the block that they had claimed.
+        # The claimants of requests that finished early, by the block that they had claimed.
         self._abandoned: dict[bytes, bytes] = {}
 
     def begin(self, client: AdapterClient, request: str, keys: list[bytes], first: int, now: float) -> PrefillClaim:
-        """Starts to claim the first missing block of a prompt, and returns the turn that the caller polls with `may_start`.
+        """Starts claiming a prompt's first missing block, and returns the claim that the caller polls with `may_start`.
 
-        `keys` are those of the missing blocks, and `first` is the number of blocks before them. Nothing is claimed if the blocks
+        `keys` are the missing blocks' keys, and `first` is the number of blocks before them. Nothing is claimed if the blocks
         are computed quickly, if loading them would be slower, or if a claim has recently failed.
         """
         claimant = self._take_claimant(request, keys)
@@ -99,20 +100,21 @@ class SharedPrefill:
         compute_seconds = self._compute_seconds(first, len(keys))
         is_store_faster = self._cost.is_store_faster(first * self._segment_tokens, len(keys) * self._segment_tokens)
         if compute_seconds >= SHARED_SECONDS_MIN and now >= self._backoff.until and is_store_faster:
-            # The longer the blocks take to compute, the longer a wait for the cluster's answer is worthwhile.
+            # The longer the blocks take to compute, the longer it is worth waiting for the cluster's response.
             deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))
             turn.job = self._claim(turn, turn.keys, deadline_ms)
         return turn
 
     def may_start(self, turn: PrefillClaim, now: float) -> bool:
-        """Polls the claim of a turn. Returns whether its request should now load what is stored and compute the rest.
+        """Polls a claim. Returns whether its request should now load what is stored and compute the rest.
 
-        The result is false while the claim has no answer. It is also false if another engine holds the claim and stores blocks
-        fast enough: this method then starts another claim that waits for that engine.
+        The result is false while the claim has no response. It is also false if another engine holds the claim and stores
+        blocks fast enough: this method then starts another claim that waits for that engine.
 
-        Each answer updates `turn` with the blocks that were stored meanwhile, and with whether the claim is this request's.
+        Each response updates the `PrefillClaim` with the blocks that were stored meanwhile, and with whether this request
+        holds the claim.
         """
-        # `begin` has claimed nothing, or an earlier call has processed the last answer.
+        # `begin` has claimed nothing, or an earlier call has processed the last response.
         if turn.job is None:
             return True
         if not turn.job.done():
@@ -148,9 +150,9 @@ class SharedPrefill:
         return True
 
     def compute(self, turn: PrefillClaim, end: int) -> bool:
-        """Moves the claim of a turn ahead, because the next step computes the prompt's blocks up to `end`.
+        """Advances a claim, because the next step computes the prompt's blocks up to `end`.
 
-        The block after them is claimed now, so that the claim exists before other engines find the blocks of this step. Returns
+        The block after them is claimed now, so that the claim exists before other engines find this step's blocks. Returns
         whether other engines may be waiting for these blocks, which is the case if the request held the claim.
         """
         if not turn.is_claimant:
@@ -158,22 +160,23 @@ class SharedPrefill:
         next_index = max(0, end - turn.first)
         if next_index < len(turn.keys):
             turn.claimed = turn.keys[next_index]
-            # The job is not kept, because the request computes the block whatever the answer is.
+            # The job is not kept, because the request computes the block regardless of the response.
             self._claim(turn, [turn.claimed], self._timeout_ms)
         else:
-            # This step computes the last block of the turn, so nothing is left to claim.
+            # This step computes the claim's last block, so nothing is left to claim.
             turn.is_claimant = False
         return True
 
     def end(self, turn: PrefillClaim) -> None:
-        """Ends the turn of a request, and cancels its wait.
+        """Ends a request's claim, and cancels its wait.
 
-        If the request ends before it has computed the blocks, its claim stays valid for a while. The claimant is remembered, so
-        that a request with the same prompt, such as a client's retry, takes the claim over instead of waiting for it.
+        If the request finishes before it has computed the blocks, the claim stays valid in the cluster for a while. The
+        claimant is remembered, so that a request with the same prompt, such as a client's retry, takes the claim over instead
+        of waiting for it.
         """
         if turn.job:
             turn.job.cancel()
-        # The cluster may have granted a claim whose answer the request has not read.
+        # The cluster may have granted a claim whose response the request has not read.
         is_unanswered = turn.job is not None and not turn.is_waiting
         if is_unanswered:
             turn.claimed = turn.keys[0]
@@ -186,10 +189,10 @@ class SharedPrefill:
     def _take_claimant(self, request: str, keys: list[bytes]) -> bytes:
         """Returns the name under which a request claims the blocks `keys`.
 
-        That is the name of an ended request that has left a claim on the first key, and otherwise a name of its own.
+        That is the name of a finished request that has left a claim on the first key, and otherwise a new name.
         """
         if keys and keys[0] in self._abandoned:
-            # The claim of an ended request may still be valid, and the cluster grants it again only under the same name.
+            # A finished request's claim may still be valid, and the cluster grants it again only under the same name.
             return self._abandoned.pop(keys[0])
         return hashlib.sha256(self._engine + request.encode()).digest()
 
@@ -211,7 +214,7 @@ class SharedPrefill:
         return turn.client.submit_claim(keys, turn.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
 
     def _step_seconds(self, turn: PrefillClaim) -> float:
-        """Estimates how long this engine would take for one step of the turn's blocks that are still missing."""
+        """Estimates how long this engine would take for one step over the claim's blocks that are still missing."""
         remaining_blocks = len(turn.keys) - turn.stored
         step_blocks = max(1, self._step_tokens // self._segment_tokens)
         return self._compute_seconds(turn.first + turn.stored, min(remaining_blocks, step_blocks))

@@ -1,4 +1,4 @@
-"""Where the blocks of one engine are in the cluster: their format, and the keys and clients of their current origin."""
+"""How one engine's blocks are addressed in the cluster: their format, and the keys and clients for their current origin."""
 
 from ....client import AdapterClient
 from ....engine.identity.origin import BlockOrigin
@@ -10,7 +10,7 @@ from .transfer_builder import TransferBuilder
 
 
 class EngineStore:
-    """Derived from the layouts of all workers, which are sorted by rank.
+    """An engine's block format, keys and clients, derived from all workers' layouts, which are sorted by rank.
 
     Raises:
         UnsupportedError: The workers have too many parts.
@@ -38,7 +38,7 @@ class EngineStore:
         self.use_origin(origin)
 
     def use_origin(self, origin: BlockOrigin) -> list[AdapterClient]:
-        """Makes later lookups and transfers concern the blocks of `origin`. Returns the clients for segments and snapshots."""
+        """Switches later lookups and transfers to `origin`'s blocks. Returns the clients for segments and snapshots."""
         self.transfers = TransferBuilder(self.geometry, self.shape.groups, origin)
         self.series = self.format.key_series(origin)
         self.segments = self.format.client_for(self._client, origin, is_checkpoint=False)

@@ -1,4 +1,4 @@
-"""The keys and the page numbers of a request's segments and snapshots. The scheduler decides which to transfer."""
+"""Keys and page numbers for a request's segments and snapshots. The scheduler decides which to transfer."""
 
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,7 +16,7 @@ PagesByGroup = Sequence[PageNumbers] | Mapping[int, PageNumbers]
 
 
 class TransferBuilder:
-    """Builds the transfers of one engine. `pages` are a request's page numbers in each group of layers."""
+    """Builds one engine's transfers. `pages` are a request's page numbers in each layer group."""
 
     def __init__(self, geometry: BlockGeometry, groups: LayerGroups, origin: BlockOrigin) -> None:
         self._geometry = geometry
@@ -24,9 +24,9 @@ class TransferBuilder:
         self._origin = origin
 
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
-        """Returns the keys of a request's segments from `first_segment` to `end_segment`, as far as vLLM has hashed them.
+        """Returns a request's segment keys from `first_segment` to `end_segment`, as far as vLLM has hashed them.
 
-        A key is the hash of the segment's last block, preceded by the id of the request's LoRA adapter if it has one.
+        A key is the hash of the segment's last block, prefixed with the request's LoRA adapter id if it has one.
         """
         hashes = self._geometry.segment_hashes(tracked.request, first_segment, end_segment)
         if not tracked.adapter:
@@ -34,7 +34,7 @@ class TransferBuilder:
         return [tracked.adapter + segment_hash for segment_hash in hashes]
 
     def snapshot_keys(self, tracked: TrackedRequest, ends: Iterable[int]) -> list[bytes]:
-        """Returns the keys of the snapshots after these numbers of tokens, which vLLM must have hashed."""
+        """Returns the snapshot keys at these token counts, which vLLM must have hashed."""
         prefix = SNAPSHOT_PREFIX + tracked.adapter
         hashes = tracked.request.block_hashes
         hash_tokens = self._geometry.hash_tokens
@@ -45,7 +45,7 @@ class TransferBuilder:
     ) -> SegmentTransfer:
         """Returns the transfer that loads or saves a request's segments at the positions `segments`.
 
-        With `wanted`, the pages outside that range of tokens get the number 0, which a load does not write.
+        With `wanted`, the pages outside that token range get the number 0, which a load does not write.
         """
         segment_tokens = self._geometry.segment_tokens
         tokens = range(segments.start * segment_tokens, segments.stop * segment_tokens)
@@ -62,7 +62,7 @@ class TransferBuilder:
     def load(self, tracked: TrackedRequest, pages: PagesByGroup, wanted: range, *, has_snapshot: bool) -> list[SegmentTransfer]:
         """Returns the transfers that load the tokens `wanted`: their segments, and the snapshot at their end if there is one.
 
-        Only the pages of these tokens are written. Other requests may be reading the earlier ones.
+        Only these tokens' pages are written. Other requests may be reading the earlier ones.
         """
         segments = range(wanted.start // self._geometry.segment_tokens, ceil(wanted.stop / self._geometry.segment_tokens))
         snapshot = []
@@ -81,15 +81,15 @@ class TransferBuilder:
     def saved_snapshot(
         self, tracked: TrackedRequest, pages: PagesByGroup, states: dict[int, int], end: int
     ) -> list[SegmentTransfer]:
-        """Returns the transfers that save a snapshot after `end` tokens. `states` has the page of each group with a state."""
+        """Returns the transfers that save a snapshot after `end` tokens. `states` holds each state group's page."""
         return self._snapshot(tracked, states, end, partial(self._select_to_save, pages, end=end))
 
     def _snapshot(
         self, tracked: TrackedRequest, states: dict[int, int], end: int, select: Callable[[int, range], Sequence[int]]
     ) -> list[SegmentTransfer]:
-        """Returns the transfers of the snapshot after `end` tokens: one for each state, for each window, and for the tail.
+        """Returns the transfers for the snapshot after `end` tokens: one for each state, for each window, and for the tail.
 
-        `select` returns the page numbers of a group at some positions in the request's list of pages.
+        `select` returns a group's page numbers at the given positions in the request's page list.
         """
         geometry = self._geometry
         # A snapshot has the depth and the retention of its last tokens.
@@ -121,7 +121,7 @@ class TransferBuilder:
         return transfers
 
     def _positions(self, group: int, tokens: range) -> range:
-        """Returns the positions of the pages with `tokens` in a request's list of a group's pages."""
+        """Returns the positions of the pages that hold `tokens`, in a request's page list for one group."""
         page_tokens = self._groups.page_tokens[group]
         return range(tokens.start // page_tokens, ceil(tokens.stop / page_tokens))
 
@@ -138,11 +138,12 @@ class TransferBuilder:
     def _select_to_save(self, pages: PagesByGroup, group: int, positions: range, end: int) -> Sequence[int]:
         """Returns a group's page numbers at `positions` for the snapshot after `end` tokens.
 
-        The size of a part follows from `end`, so another page of the request takes the place of one that vLLM has not allocated.
+        The part size follows from `end`, so another of the request's pages substitutes for any page that vLLM has not
+        allocated.
         """
         numbers = pages[group][positions.start : self._positions(group, range(end)).stop]
         if group in self._groups.draft_windows:
-            # The missing pages are behind the window of this prompt and of all longer ones. A shorter prompt gets worse drafts,
+            # The missing pages are behind the window for this prompt and all longer ones. A shorter prompt gets worse drafts,
             # which the model rejects.
             allocated_page = next(filter(None, pages[group][positions.start :]), 0)
             numbers = [number or allocated_page for number in numbers]

@@ -1,7 +1,7 @@
-//! Status of all nodes, and progress of drains and repairs.
+//! Node statuses, and drain and repair progress.
 //!
-//! Both are collected in the background, and only while the console has viewers. A node that does not answer therefore never
-//! delays the page. Only the directory nodes are called; the status of storage nodes comes from `status_relay`.
+//! Both are collected in the background, and only while the console has viewers. An unresponsive node therefore never delays
+//! the page. Only the directory nodes are called; storage node status comes from `status_relay`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,19 +30,17 @@ use crate::status::{ClusterStatus, NodeStatus, capacity_tier};
 /// Longest time for a scan, with the refresh of the directory and the calls to draining nodes. The page does not wait
 /// for it.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
-/// answers.
+/// Maximum time that a report waits for new node responses before it uses the previous ones.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
 /// Number of namespaces that the page shows.
 const SHOWN_NAMESPACES_MAX: usize = 20;
-/// The pause after a round of calls lasts this long for each node of the cluster, because the leader's answer with the
-/// statuses of the storage nodes grows with their number.
+/// Pause per cluster node after each polling round, because the leader's response grows with the number of storage nodes.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 /// The pause after a scan of the directory lasts this many times as long as the scan, but at most `SCAN_PAUSE_MAX`.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 /// Longest pause after a scan, so that the shown progress still changes if scans are slow.
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Time without a viewer after which connections close and answers are dropped. It has to exceed `REFRESH_MS` of
+/// Time without a viewer after which connections close and responses are dropped. It has to exceed `REFRESH_MS` in
 /// `assets/main.js`, the interval at which an open page requests a report.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -68,7 +66,7 @@ pub(crate) struct ClusterView {
     /// Each report requests a new round of calls to the nodes, and a new scan.
     wants_answers: Notify,
     wants_progress: Notify,
-    /// Notified at the end of each round of calls.
+    /// Notified after each polling round.
     has_answers: Notify,
 }
 
@@ -87,22 +85,22 @@ impl ClusterView {
         })
     }
 
-    /// Collects the statuses of the nodes and the progress of drains and repairs for [`Self::refresh`], and relays this
-    /// node's own status, until the future is dropped.
+    /// Collects node statuses and drain and repair progress for [`Self::refresh`], and relays the local node's status, until
+    /// the future is dropped.
     pub(crate) async fn run(&self) {
         tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&self.own_status));
     }
 
     /// Asks the background tasks for new statuses and a new scan, and waits up to [`REPORT_WAIT`] for the statuses.
     pub(super) async fn refresh(&self) {
-        // Subscribes before the request, so that a round that ends at once is not missed.
+        // Subscribes before the request, so that a round that completes immediately is not missed.
         let answered = self.has_answers.notified();
         self.wants_answers.notify_one();
         self.wants_progress.notify_one();
         timeout(REPORT_WAIT, answered).await.ok();
     }
 
-    /// Returns the status of the cluster from the latest responses of the nodes and the router's `models`.
+    /// Returns the cluster status, built from the latest node responses and the router's `models`.
     pub(super) fn status(&self, models: Result<Vec<ServedModel>, String>) -> ClusterStatus {
         let mut nodes = Vec::new();
         for node in self.cluster.nodes() {
@@ -159,8 +157,8 @@ impl ClusterView {
     }
 
     /// Collects the status of all nodes that are not down, whenever [`Self::refresh`] has requested it. This node and the
-    /// directory nodes are asked directly, and the statuses of storage nodes come from the control leader. After
-    /// [`IDLE_TIMEOUT`] without a request, the connections and answers are dropped. Never returns.
+    /// directory nodes are queried directly, and storage node statuses come from the control leader. After [`IDLE_TIMEOUT`]
+    /// without a request, the connections and responses are dropped. Never returns.
     async fn follow_nodes(&self) {
         // The channel to each address, or `None` if the address is invalid.
         let mut channels = BTreeMap::<String, Option<Channel>>::new();
@@ -198,7 +196,7 @@ impl ClusterView {
         }
     }
 
-    /// Replaces the answers of storage nodes by the statuses that they have reported to the leader.
+    /// Replaces the storage nodes' responses with the statuses that they have reported to the leader.
     async fn update_relayed_answers(&self, storage_nodes: &[&v1::Node]) {
         if storage_nodes.is_empty() {
             return;
@@ -236,7 +234,7 @@ impl ClusterView {
         self.answers.lock().insert(node_id, answer);
     }
 
-    /// Reads the status of the node with `node_id`, and checks that the answer really comes from that node, because
+    /// Reads the status of the node with `node_id`, and checks that the response really comes from that node, because
     /// addresses are reused. `channel` is `None` for an invalid address, and is not used for the local node.
     async fn read_status(&self, node_id: u64, channel: Option<Channel>) -> NodeResponse {
         let request = Request::new(v1::ReadStatusRequest {});

@@ -1,4 +1,4 @@
-//! The last minutes of some counters, read from the text of `/metrics`.
+//! Recent history for selected counters, parsed from the `/metrics` text.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ const HISTORY_SPAN: Duration = Duration::from_secs(600);
 /// Maximum number of samples that the console keeps. There is one at each end of the span.
 const SAMPLES_MAX: usize = (HISTORY_SPAN.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize + 1;
 
-/// Beginning of the names of the counters that only the router increases.
+/// Name prefix for the counters that only the router increments.
 const ROUTER_PREFIX: &str = "hearth_router_";
 /// The recorded counters, each with the label for whose values separate columns are kept. Series that differ only in
 /// other labels are added up.
@@ -40,8 +40,8 @@ pub(super) struct CounterHistory {
 }
 
 impl CounterHistory {
-    /// Adds a sample with the values of [`COUNTERS`] in `metrics`, the text of `/metrics`. Drops the oldest sample if the
-    /// history is full.
+    /// Adds a sample with the [`COUNTERS`] values in `metrics`, the `/metrics` text. Drops the oldest sample if the history
+    /// is full.
     pub(super) fn record(&mut self, taken_at: Instant, metrics: &str) {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
@@ -49,8 +49,8 @@ impl CounterHistory {
         self.samples.push_back(CounterSample { taken_at, values: sample(metrics) });
     }
 
-    /// Returns the history for the charts: the age of each sample, and for each counter its value in each sample, oldest
-    /// first. The current text of `/metrics` becomes the last sample, without being recorded.
+    /// Returns the history for the charts: each sample's age, and for each counter its value in each sample, oldest first.
+    /// The current `/metrics` text becomes the last sample, without being recorded.
     pub(super) fn report(&self, now: Instant, metrics: &str) -> HistoryReport {
         let current = CounterSample { taken_at: now, values: sample(metrics) };
         let rows: Vec<&CounterSample> = self.samples.iter().chain([&current]).collect();
@@ -80,7 +80,7 @@ impl HistoryReport {
         self.counters.retain(|name, _| !name.starts_with(ROUTER_PREFIX));
         for (name, mut column) in router.counters {
             if name.starts_with(ROUTER_PREFIX) {
-                // Cuts or pads the column at its beginning. Padding with the oldest value shows no increase.
+                // Truncates or pads the column at the front. Padding with the oldest value shows no increase.
                 let oldest = column.first().copied().unwrap_or(0);
                 column.reverse();
                 column.resize(self.ages_ms.len(), oldest);
@@ -99,8 +99,8 @@ struct CounterLine<'a> {
     value: u64,
 }
 
-/// Returns the values of [`COUNTERS`] in the text of `/metrics`. The key is the metric's name, followed by `:` and the
-/// value of its kept label if it has one. Series with equal keys are added up.
+/// Returns the [`COUNTERS`] values in the `/metrics` text. The key is the metric's name, followed by `:` and the value of its
+/// kept label if it has one. Series with equal keys are added up.
 fn sample(metrics: &str) -> CounterValues {
     let mut values = CounterValues::new();
     for line in metrics.lines().filter_map(parse_counter_line) {

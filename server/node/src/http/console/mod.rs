@@ -1,7 +1,7 @@
 //! Web console: a read-only page at `/`, and the JSON that it shows.
 //!
-//! The numbers of the cluster come from [`crate::status`]. The page (`assets/`) formats them, and computes rates from their
-//! changes. The JSON is no stable interface: it changes together with the page.
+//! Cluster statistics come from [`crate::status`]. The page (`assets/`) formats them, and computes rates from their changes.
+//! The JSON is not a stable interface: it changes together with the page.
 
 mod cluster_view;
 mod history;
@@ -34,7 +34,7 @@ use crate::findings::{self, NOT_READY};
 
 /// Time for which all viewers receive the same status, so that the cost does not grow with their number.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
-/// The page loads only files of this node, and cannot turn text into markup.
+/// The page loads only files from this node, and cannot turn text into markup.
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 /// Addition to the refusal of the page, because a browser has no `--tls-dir`.
@@ -57,7 +57,7 @@ struct ConsoleInner {
     status: tokio::sync::Mutex<Option<BuiltStatus>>,
 }
 
-/// An answer to `/console/status`.
+/// A `/console/status` response.
 struct BuiltStatus {
     built_at: Instant,
     json: Bytes,
@@ -75,8 +75,8 @@ impl Console {
         let _ = self.inner.cluster.set(view);
     }
 
-    /// Samples the node's counters for the charts, and drops the router's expired examples of misses, until the future
-    /// is dropped. A panic does not end this work.
+    /// Samples the node's counters for the charts, and drops the router's expired miss examples, until the future is dropped.
+    /// A panic does not stop this task.
     pub(crate) async fn record_history(state: HttpState) {
         restart_after_panics("history of the console", || Self::record_samples(&state)).await;
     }
@@ -118,7 +118,7 @@ pub(super) fn routes(state: HttpState) -> Router {
         .with_state(state)
 }
 
-/// Returns the routes of the console that only the router can answer.
+/// Returns the console routes that only the router can serve.
 pub(super) fn router_routes(state: HttpState) -> Router {
     Router::new()
         .route("/console/router", get(async |State(state)| Json(RouterStatus::of(&state).await)))

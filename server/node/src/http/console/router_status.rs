@@ -15,7 +15,7 @@ use tower::ServiceExt;
 use super::history::HistoryReport;
 use super::{HttpState, metrics_text, router_routes};
 
-/// The answer to `/console/router`.
+/// The `/console/router` response.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RouterStatus {
     /// Prefixes, sessions, misses and workers.
@@ -35,10 +35,10 @@ impl RouterStatus {
         Self { usage, models: state.routing.served_models(), history }
     }
 
-    /// Returns the status of the router, or a message for people if the router does not answer.
+    /// Returns the router's status, or a human-readable message if the router does not respond.
     pub(super) async fn fetch(state: &HttpState) -> Result<Self, String> {
-        // These routes answer here if this node is the router, and otherwise forward the request.
-        // The answer covers all namespaces.
+        // These routes respond locally if this node is the router, and otherwise forward the request. The response covers all
+        // namespaces.
         let routes = state.routing.with_forwarding(router_routes(state.clone()));
         let request = Request::get("/console/router")
             .extension(CallerNamespace(NamespaceId::DEFAULT))

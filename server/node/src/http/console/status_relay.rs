@@ -1,4 +1,4 @@
-//! The status of the storage nodes. Each reports to the control leader, from which a console reads them all in one call.
+//! Storage node status relay. Each storage node reports to the control leader, and a console reads all reports in one call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ const _: () = assert!(
     "one report that times out must not remove a node's status"
 );
 
-/// Both ends of the relay on this node.
+/// The relay's sending and receiving sides on this node.
 pub(crate) struct ReportedStatuses {
     cluster: Cluster,
     /// The last report of each node, by the node's id.
@@ -73,7 +73,7 @@ impl ReportedStatuses {
     }
 
     /// Asks the control leader for the latest statuses that the storage nodes have reported. Returns `None` if no leader
-    /// answers.
+    /// responds.
     pub(super) async fn fetch(&self) -> Option<Vec<v1::ReadStatusResponse>> {
         let leader = self.cluster.control_leader_channel()?;
         let mut client = StatusRelayClient::new(leader).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
@@ -87,7 +87,7 @@ impl ReportedStatuses {
 }
 
 impl StatusRelay for ReportedStatuses {
-    /// Keeps the status of a storage node of this cluster, in place of its previous one, until consoles read it.
+    /// Stores a storage node's status for consoles to read, replacing its previous one. The node must belong to this cluster.
     async fn report_status(
         &self,
         request: Request<v1::ReadStatusResponse>,

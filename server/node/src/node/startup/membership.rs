@@ -1,4 +1,4 @@
-//! Decides to which cluster a node belongs: the recorded one, one that its seeds belong to, or a new one.
+//! Decides which cluster a node belongs to: the recorded one, its seeds' cluster, or a new one.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::node::{NodeError, listener_failed};
 /// the start waits for it.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the cluster and the id of this node. They come from the data folder if it has them.
+/// Returns this node's cluster and id, from the data directory if they are recorded there.
 ///
-/// Otherwise the node waits here until a cluster admits it or it may form one, and answers other nodes on `control`
-/// meanwhile. A node without seeds forms a cluster at once. The new membership is saved in the folder.
+/// Otherwise the node waits until a cluster admits it or it may form one, and meanwhile responds to other nodes on `control`.
+/// A node without seeds forms a cluster immediately. The new membership is saved in the data directory.
 pub(super) async fn resolve(
     config: &Config,
     data_dir: &mut DataDir,
@@ -101,14 +101,14 @@ fn new_cluster_name(config: &Config, addresses: &NodeAddresses) -> ClusterName {
         return name.clone();
     }
     if config.seeds().is_empty() {
-        // The first node of such a cluster is the seed of the later ones.
+        // The first node in such a cluster is the seed for later nodes.
         return ClusterName::from_seeds(&[&addresses.control]);
     }
     ClusterName::from_seeds(&config.seeds())
 }
 
-/// Asks the seeds until a cluster admits this node or it may form one. Meanwhile a temporary gRPC server on `control`
-/// answers other nodes that look for a cluster, and refuses clients. `control` stays open for the node's real services.
+/// Polls the seeds until a cluster admits this node or it may form one. Meanwhile a temporary gRPC server on `control`
+/// responds to other nodes that look for a cluster, and refuses clients. `control` stays open for the node's real services.
 async fn find_cluster(
     joining_node: JoiningNode,
     tls: Option<&Tls>,

@@ -27,10 +27,10 @@ use crate::formats::check_formats;
 use crate::nics::Nics;
 use crate::purge::DISK_TIER_FOLDER;
 
-/// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority. It is short,
-/// because the node begins its work as a member only after an attempt has succeeded.
+/// Delay between the first node's attempts to bootstrap the cluster while it cannot reach a majority. It is short, because
+/// the node starts working as a member only after an attempt succeeds.
 const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Without `--directory-memory`, the directory may use 1/N of the memory of the host, where N is this value.
+/// Without `--directory-memory`, the directory may use 1/N of the host's memory, where N is this value.
 const DIRECTORY_MEMORY_DIVISOR: u64 = 4;
 
 /// Reads the certificates in `--tls-dir`, and checks that they have the role of a node. Returns `None` without that
@@ -50,8 +50,7 @@ pub(super) fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeErro
     }
 }
 
-/// Opens the data folder, and checks that this build reads it, and that it belongs to the node and the cluster that the
-/// settings name.
+/// Opens the data directory, and checks that this build can read it and that it belongs to the configured node and cluster.
 pub(super) fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, NodeError> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let default_name = format!("{host}-{}", endpoints.control.port());
@@ -63,8 +62,8 @@ pub(super) fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<Da
     Ok(data_dir)
 }
 
-/// Returns the ids of this node and its cluster: from the data folder, or by joining or forming a cluster. If the cluster
-/// refuses the folder as an old copy, the node gets a new identity for its next start, and this start fails.
+/// Returns the node and cluster ids, from the data directory or by joining or forming a cluster. If the cluster rejects the
+/// data directory as a stale copy, this start fails and the node gets a new identity for the next one.
 pub(super) async fn find_member(
     config: &Config,
     data_dir: &mut DataDir,
@@ -83,8 +82,8 @@ pub(super) async fn find_member(
     }
 }
 
-/// Counts this start in the data folder, and starts the node's part of the cluster on its stored metadata. If the
-/// metadata is lost or damaged, the call fails, and [`leave_cluster`] prepares the node to join again as a new one.
+/// Increments the start counter in the data directory, and starts the node's part of the cluster on its stored metadata. If
+/// the metadata is lost or damaged, the call fails, and [`leave_cluster`] prepares the node to join again as a new one.
 pub(super) async fn open_cluster(
     config: &Config,
     data_dir: &mut DataDir,
@@ -138,9 +137,8 @@ pub(super) async fn open_cluster(
     Ok(cluster)
 }
 
-/// Gives up the membership of a node whose metadata is lost, damaged or old, and returns the error with which the node
-/// ends. With that metadata the node could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its
-/// blocks.
+/// Gives up the membership of a node whose metadata is lost, damaged or stale, and returns the error with which the node
+/// exits. With that metadata the node could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its blocks.
 ///
 /// `members` are the addresses through which it will join. If there are none, nothing changes and `cause` is returned.
 /// Otherwise the result is [`NodeError::LeftCluster`], after which the process restarts.

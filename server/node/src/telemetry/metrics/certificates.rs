@@ -1,4 +1,4 @@
-//! The metric with the expiry of the certificates that a node uses or sees.
+//! The expiry metric for the certificates that a node uses or sees.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;

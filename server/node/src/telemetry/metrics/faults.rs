@@ -1,4 +1,4 @@
-//! The time of the latest fault of each kind, derived from counters and from the state of the cluster.
+//! The latest fault time for each fault kind, derived from counters and the cluster state.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

@@ -1,4 +1,4 @@
-//! Metrics of lookups in the directory.
+//! Directory lookup metrics.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -22,8 +22,8 @@ static DIRECTORY_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
 static PUT_LOOKUP_SECONDS: LazyLock<&LatencyHistogram> =
     LazyLock::new(|| LOOKUP_SECONDS.register(&[("index", "put")]));
 
-/// The lookups of the first [`NAMESPACE_LABELS_MAX`] namespaces that have any, and of all others together. A deleted
-/// namespace frees its place.
+/// Lookup counts for the first [`NAMESPACE_LABELS_MAX`] namespaces with any lookups, and one combined count for the rest.
+/// Deleting a namespace frees its slot.
 #[derive(Clone, Default)]
 struct CountsByNamespace {
     named: BTreeMap<NamespaceId, LookupCounts>,
@@ -53,7 +53,7 @@ impl LookupOutcome {
         PUT_LOOKUP_SECONDS.record(started_at.elapsed());
     }
 
-    /// Adds the lookup, which began at `started_at`, to the metrics.
+    /// Adds the lookup, which started at `started_at`, to the metrics.
     pub(crate) fn record(&self, started_at: Instant) {
         DIRECTORY_LOOKUP_SECONDS.record(started_at.elapsed());
 
@@ -106,7 +106,7 @@ pub(crate) fn export(cluster: &Cluster) {
     }
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub(super) fn describe_metrics() {
     describe_counter!(
         "hearth_lookup_blocks_total",

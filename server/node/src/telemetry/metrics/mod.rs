@@ -1,5 +1,5 @@
-//! Metrics of a node. The counters of the store, the metadata plane and replication are copied into the exporter when
-//! `/metrics` is read. The submodules record requests while they are served.
+//! Node metrics. The store, metadata plane and replication counters are copied into the exporter when `/metrics` is read. The
+//! submodules record requests as they are served.
 
 pub(crate) mod certificates;
 mod faults;
@@ -35,10 +35,10 @@ pub(crate) struct NodeMetrics {
     node_counts: Mutex<Option<NodeCounts>>,
 }
 
-/// Numbers of the nodes of the cluster, by state.
+/// Cluster node counts by state.
 #[derive(Clone, Copy, Default)]
 struct NodeCounts {
-    /// The revision of the list of nodes that was counted.
+    /// The node list revision that was counted.
     revision: u64,
     up: usize,
     down: usize,
@@ -101,8 +101,8 @@ impl NodeMetrics {
         }
     }
 
-    /// Returns the number of nodes in each state. The result is cached until the list of nodes changes, because reading
-    /// that list is expensive in a large cluster.
+    /// Returns the number of nodes in each state. The result is cached until the node list changes, because reading that list
+    /// is expensive in a large cluster.
     fn node_counts(&self) -> NodeCounts {
         let mut latest = self.node_counts.lock();
         let revision = self.cluster.nodes_revision();
@@ -126,7 +126,7 @@ impl NodeMetrics {
         counts
     }
 
-    /// Exports the state of the Raft groups and the size of the directory.
+    /// Exports the Raft group state and the directory size.
     fn refresh_groups(&self) {
         let groups = self.cluster.groups();
         let holds_directory = self.cluster.holds_directory();
@@ -210,8 +210,8 @@ impl NodeMetrics {
     }
 }
 
-/// Returns the text of the series that `export` sets. These are the series of objects that come and go, such as
-/// namespaces and callers. The exporter of the process would keep a counter for ever, and a gauge for ten minutes.
+/// Renders the series that `export` sets. Use this for short-lived objects such as namespaces and callers, because the
+/// process-wide exporter would keep a counter forever and a gauge for ten minutes.
 pub(crate) fn render_transient(export: impl FnOnce()) -> String {
     let recorder = PrometheusBuilder::new().build_recorder();
     metrics::with_local_recorder(&recorder, || {
@@ -227,7 +227,7 @@ fn describe_transient() {
     namespaces::describe_metrics();
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub(crate) fn describe_metrics() {
     metrics_process::Collector::default().describe();
     latency::describe_metrics();

@@ -1,4 +1,4 @@
-//! Metrics of the usage and the pins of namespaces.
+//! Per-namespace usage and pin metrics.
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1;
@@ -28,7 +28,7 @@ pub(crate) fn export_usage(cluster: &Cluster, usage: &[v1::NamespaceUsage]) {
     }
 }
 
-/// Sets the series of the namespaces that use the largest share of their pin quota.
+/// Sets the series for the namespaces that use the largest share of their pin quota.
 pub(crate) fn export_pins(cluster: &Cluster) {
     let mut quotas = Vec::new();
     for namespace in cluster.namespaces() {

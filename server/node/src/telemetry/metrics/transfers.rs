@@ -1,4 +1,4 @@
-//! Metrics of gets and puts. Recording a block takes no lock, allocates nothing and searches for no label.
+//! Get and put metrics. Recording a block takes no lock, allocates nothing and searches for no label.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -33,8 +33,8 @@ pub(crate) static PUT_FAILURES: FailureCounts = FailureCounts::new(
         (BlockStatus::TooLarge, "too_large"),
     ],
 );
-/// Puts of a key that is stored with another length. The counter of the store also includes other bytes of the same
-/// length, which are not a fault.
+/// Puts whose key is already stored with a different length. The store's counter also includes puts with different bytes but
+/// the same length, which are not a fault.
 pub(crate) static PUT_CONFLICTS: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes and durations of the blocks that one transport transfers.
@@ -125,7 +125,7 @@ impl FailureCounts {
     }
 }
 
-/// Returns the number of puts that were refused for lack of memory since the start of the process.
+/// Returns the number of puts refused for insufficient memory since the process started.
 pub(crate) fn refused_puts() -> u64 {
     PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded)
 }
@@ -135,7 +135,7 @@ pub(super) fn refresh_process_counters() {
     counter!("hearth_rdma_registrations_total").absolute(ProcessCounters::read().registrations);
 }
 
-/// Registers the descriptions of the metrics.
+/// Registers the metric descriptions.
 pub(super) fn describe_metrics() {
     describe_counter!(
         "hearth_rdma_registrations_total",

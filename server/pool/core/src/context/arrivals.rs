@@ -57,7 +57,7 @@ impl Arrivals {
             if now >= *at + STALE_REPORT_TIME {
                 break;
             }
-            // An entry of `order` counts only if it is the latest arrival of its block.
+            // An entry in `order` counts only if it is its block's latest arrival.
             if let Some(arrival) = self.by_id.get(id)
                 && arrival.at == *at
                 && arrival.purpose == CopyPurpose::Move
@@ -68,8 +68,8 @@ impl Arrivals {
         sums
     }
 
-    /// Records that a client has put a block whose copy has just arrived. The client relies on this node for the block,
-    /// so the sender of the copy can no longer withdraw it. Does nothing for other blocks.
+    /// Records that a client has put a block whose copy has just arrived. The client relies on this node for the block, so
+    /// the copy's sender can no longer withdraw it. Does nothing for other blocks.
     pub(crate) fn claim(&mut self, id: &BlockId) {
         if let Some(arrival) = self.by_id.get_mut(id) {
             arrival.is_claimed = true;
@@ -85,8 +85,8 @@ impl Arrivals {
         self.by_id.remove(id);
     }
 
-    /// Records that a copy of a block arrives now, in place of any earlier arrival of that block. `charged_bytes` is what
-    /// the copy counts for the quota of its namespace.
+    /// Records that a block copy has just arrived, replacing any earlier arrival for that block. `charged_bytes` is the
+    /// amount charged to the namespace quota.
     pub(crate) fn insert(&mut self, id: BlockId, purpose: CopyPurpose, charged_bytes: u64) {
         let now = Instant::now();
         self.forget_old(now);

@@ -1,4 +1,4 @@
-//! What all parts of a node share: its host, its store, and its knowledge of the space in the pool.
+//! The context that all node components share: the host, the store, and the node's view of pool space.
 
 mod arrivals;
 mod plan;
@@ -24,8 +24,7 @@ use crate::policy::{LocalCopy, OtherCopy, PoolMember, ReleaseReason, TierSpace};
 
 /// Transfers in flight may occupy 1/N of the arena, where N is this value.
 const WINDOW_ARENA_DIVISOR: u64 = 8;
-/// Limit of the bytes in flight. One target may use half of them, which sustains 10 GB/s if a block takes 50 ms from disk
-/// to disk.
+/// Maximum bytes in flight. One target may use half, which sustains 10 GB/s if a block takes 50 ms from disk to disk.
 const WINDOW_BYTES_MAX: u64 = 1 << 30;
 /// Time after an eviction for a full directory for which the store counts as full too. The node learns of a full
 /// directory only through such evictions, and not when the directory has space again.
@@ -33,13 +32,13 @@ const DIRECTORY_FULL_TIME: Duration = Duration::from_secs(60);
 /// Time for which the rank of the next victim is reused for incoming copies, which must not each wait for the store.
 const LOWEST_RANK_LIFETIME: Duration = Duration::from_millis(10);
 
-/// The settings of a [`PoolNode`](crate::PoolNode).
+/// The settings for a [`PoolNode`](crate::PoolNode).
 #[derive(Clone, Debug)]
 pub struct PoolConfig {
     /// The failure domain of the node.
     pub zone: String,
-    /// Whether the node moves unused blocks, accepts those of others, and copies popular ones. Replicas, drains and the
-    /// quotas of namespaces do not depend on it.
+    /// Whether the node moves unused blocks, accepts moved blocks from other nodes, and copies popular blocks. Replicas,
+    /// drains and namespace quotas do not depend on this setting.
     pub is_pooled: bool,
     /// Whether the node is the tier of remote storage (docs/internals/pool.md).
     pub is_cold: bool,
@@ -52,7 +51,7 @@ pub struct PoolConfig {
 }
 
 impl PoolConfig {
-    /// The bytes in flight that suit an arena of this size.
+    /// Returns a suitable in-flight byte limit for this arena size.
     pub fn window_bytes_for(arena_bytes: u64) -> u64 {
         (arena_bytes / WINDOW_ARENA_DIVISOR).min(WINDOW_BYTES_MAX)
     }
@@ -67,7 +66,7 @@ pub(crate) struct NodeContext<H> {
     pub(crate) arrivals: Mutex<Arrivals>,
     /// The quotas that the store has, in bytes.
     pub(crate) quotas: Mutex<BTreeMap<NamespaceId, u64>>,
-    /// The namespaces that were below their fair shares at the coordinator's last answer. A leaf lock.
+    /// The namespaces that were below their fair shares in the coordinator's last response. A leaf lock.
     pub(crate) below_share: Mutex<BTreeSet<NamespaceId>>,
     /// The origin of the times that [`crate::policy`] receives, which has no clock.
     pub(crate) started_at: Instant,
@@ -83,7 +82,7 @@ pub(crate) struct NodeContext<H> {
 /// The [`PoolMember`], which decides about this node's moves and overflows, and how much of the store's puts it has seen.
 struct MemberState {
     member: PoolMember,
-    /// The bytes of the store's puts that the member knows of.
+    /// The store's put bytes that have already been reported to the member.
     known_put_bytes: u64,
 }
 
@@ -94,7 +93,7 @@ struct KnownLowest {
     at: Instant,
 }
 
-/// The capacity of the largest node that is up, at one revision of the nodes.
+/// The largest live node's capacity at one node list revision.
 #[derive(Default)]
 struct LargestNode {
     nodes_revision: u64,
@@ -124,7 +123,7 @@ impl<H: Host> NodeContext<H> {
         }
     }
 
-    /// Returns the latest snapshot of the replication policy and of the state of the nodes.
+    /// Returns the latest snapshot of the replication policy and node states.
     pub(crate) fn plan(&self) -> Arc<ReplicationPlan> {
         Arc::clone(&self.plan.lock())
     }
@@ -133,7 +132,7 @@ impl<H: Host> NodeContext<H> {
         *self.plan.lock() = Arc::new(plan);
     }
 
-    /// Number of replicas that the blocks of a namespace should have.
+    /// The desired replica count for a namespace's blocks.
     pub(crate) fn replicas_of(&self, namespace: NamespaceId) -> usize {
         self.plan.lock().policy.replicas_of(namespace)
     }
@@ -153,8 +152,8 @@ impl<H: Host> NodeContext<H> {
         *self.directory_full_at.lock() = Some(Instant::now());
     }
 
-    /// Locks the [`PoolMember`], which decides about this node's moves and overflows, and returns the result of `decide`.
-    /// `decide` receives the member, the current space of the store's last tier, and the time since the node started.
+    /// Locks the [`PoolMember`], which decides this node's moves and overflows, and returns the result of `decide`. `decide`
+    /// receives the member, the store's current last-tier space, and the time since the node started.
     ///
     /// The member is first updated with the bytes that were put since the previous call.
     pub(crate) fn with_member<T>(&self, decide: impl FnOnce(&mut PoolMember, TierSpace, Duration) -> T) -> T {
@@ -182,17 +181,16 @@ impl<H: Host> NodeContext<H> {
         })
     }
 
-    /// Whether this node has recently evicted blocks because the directory is full. Each further block then evicts
-    /// another one, so the free space of the store does not count.
+    /// Whether this node has recently evicted blocks because the directory is full. Each further block then evicts another
+    /// one, so the store's free space does not count.
     ///
-    /// Without this check, the node would accept the copies of a drain and then evict them first, and the drain would
-    /// never end.
+    /// Without this check, the node would accept drain copies and then evict them first, and the drain would never finish.
     pub(crate) fn is_directory_full(&self) -> bool {
         self.directory_full_at.lock().is_some_and(|at| at.elapsed() < DIRECTORY_FULL_TIME)
     }
 
-    /// Returns the rank by which a block of `namespace` is compared with the victims of nodes. Unlike the block's own
-    /// `rank`, it says whether the namespace's fair share protects the block (INV-TENANT).
+    /// Returns the eviction rank used to compare a block in `namespace` with nodes' victims. Unlike the block's own `rank`,
+    /// the result indicates whether the namespace's fair share protects the block (INV-TENANT).
     pub(crate) fn pool_rank(&self, namespace: NamespaceId, rank: v1::BlockRank) -> v1::BlockRank {
         let is_recent = rank.queue() != v1::EvictionQueue::Demoted && rank.idle_ms < LIVE_BLOCK_MS;
         let is_live = is_recent || rank.retention().priority > Priority::DEFAULT;
@@ -207,8 +205,8 @@ impl<H: Host> NodeContext<H> {
         lowest
     }
 
-    /// Returns the rank of the block that the store would evict next. Asks the store only if the cached rank is older
-    /// than [`LOWEST_RANK_LIFETIME`], so that a stream of incoming copies rarely waits for the store.
+    /// Returns the eviction rank of the store's next victim. Queries the store only if the cached rank is older than
+    /// [`LOWEST_RANK_LIFETIME`], so that a stream of incoming copies rarely waits for the store.
     pub(crate) fn recent_lowest_rank(&self) -> Option<v1::BlockRank> {
         let known = *self.known_lowest.lock();
         match known {
@@ -217,8 +215,8 @@ impl<H: Host> NodeContext<H> {
         }
     }
 
-    /// Returns the cached rank of the block that the store would evict next. It never waits for the store, so the rank is
-    /// that of the last call of [`NodeContext::lowest_rank`].
+    /// Returns the cached eviction rank of the store's next victim. The call never waits for the store, so the rank comes
+    /// from the last [`NodeContext::lowest_rank`] call.
     pub(crate) fn rank_to_evict(&self) -> v1::BlockRank {
         match *self.known_lowest.lock() {
             Some(known) => known.rank,
@@ -275,8 +273,8 @@ impl<H: Host> NodeContext<H> {
         self.arrivals.lock().purpose_of(id) == Some(CopyPurpose::Move)
     }
 
-    /// Whether the store's record of a block shows that a client has removed it, as opposed to an eviction or a move. The
-    /// copies of such a block must be withdrawn from other nodes.
+    /// Whether the store's record for a block shows that a client removed it, as opposed to an eviction or a move. Such a
+    /// block's copies must be withdrawn from other nodes.
     pub(crate) fn was_removed(&self, id: &BlockId) -> bool {
         let record = self.store.eviction_records(&[*id]).pop().flatten();
         planted_bug!(RemovedBlockKept => return false);
@@ -295,8 +293,8 @@ impl<H: Host> NodeContext<H> {
         ids.len()
     }
 
-    /// Returns the cluster's record of this node if the node accepts moves, overflowing puts and copies of popular
-    /// blocks. Returns `None` if pooling is off, the node is not up, or it exists only to vote in Raft.
+    /// Returns this node's cluster record if the node accepts moves, overflowing puts and popular-block copies. Returns
+    /// `None` if pooling is off, the node is not up, or it exists only to vote in Raft.
     pub(crate) fn accepting_node(&self) -> Option<v1::Node> {
         self.accepting_peer(self.host.node_id())
     }
@@ -310,8 +308,8 @@ impl<H: Host> NodeContext<H> {
         is_accepting.then_some(record)
     }
 
-    /// Returns the capacity, in memory and on disks, of the largest node that is up and not cold. The value is cached
-    /// until the list of nodes changes.
+    /// Returns the capacity, in memory and on disks, of the largest node that is up and not cold. The value is cached until
+    /// the node list changes.
     fn largest_node_bytes(&self) -> u64 {
         let nodes_revision = self.host.nodes_revision();
         let mut largest = self.largest_node.lock();

@@ -1,4 +1,4 @@
-//! The policy and the state of the nodes, which determine which replicas are missing.
+//! The replication policy and node states, which determine which replicas are missing.
 
 use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::{NodeReplica, ReplicaAssignment, ReplicaShortage};
@@ -24,8 +24,8 @@ pub(crate) struct ReplicationPlan {
 }
 
 impl ReplicationPlan {
-    /// Takes a snapshot of the nodes that `host` knows. The assignment of replicas is computed only if this node can have
-    /// work: it is registered, and it is draining or the policy requires several replicas.
+    /// Takes a snapshot of the nodes that `host` knows. The replica assignment is computed only if this node can have work:
+    /// it is registered, and it is draining or the policy requires several replicas.
     pub(crate) fn new(host: &impl Host, policy: ReplicationPolicy) -> Self {
         let own_id = host.node_id();
         let mut plan = Self { policy, ..Self::default() };

@@ -1,7 +1,8 @@
-//! Fetches: additional copies for which several ranks on this host wait, so that each block crosses the link once (docs/internals/fabric.md).
+//! Fetches: additional copies that several GPU ranks on this host wait for, so that each block crosses the network once
+//! (docs/internals/fabric.md).
 //!
-//! This module owns the transfers in flight, and holds a lease on each copy until the ranks have had time to read it. The copy
-//! then belongs to [`PopularCopies`], which removes it after a few seconds unless engines look it up again.
+//! This module owns the in-flight transfers, and holds a lease on each copy until the ranks have had time to read it. The
+//! copy then belongs to [`PopularCopies`], which removes it after a few seconds unless engines look it up again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -30,7 +31,7 @@ const LEASE_DURATION: Duration = Duration::from_secs(5);
 /// Limit of one namespace's requests to other nodes. A load has about four in flight.
 const NAMESPACE_REQUESTS_MAX: usize = 256;
 
-/// Blocks of one namespace that engines on this host are about to read.
+/// Blocks in one namespace that engines on this host are about to read.
 #[derive(Clone, Debug)]
 pub struct FetchRequest {
     /// The node that stores them.
@@ -45,7 +46,7 @@ pub struct FetchRequest {
     pub urgency: Urgency,
 }
 
-/// The fetches of one node.
+/// One node's fetches.
 pub struct Fetches<H> {
     node: Arc<NodeContext<H>>,
     popular: Arc<PopularCopies<H>>,
@@ -54,7 +55,7 @@ pub struct Fetches<H> {
     state: Mutex<FetchState>,
     /// Notified when `unsent` or `arrived` has grown.
     has_work: Notify,
-    /// Notified when a block has arrived or a request has ended.
+    /// Notified when a block has arrived or a request has finished.
     has_changed: Notify,
 }
 
@@ -62,9 +63,9 @@ pub struct Fetches<H> {
 struct FetchState {
     /// The source of each block that was requested and has not arrived.
     in_flight: FxHashMap<BlockId, NodeId>,
-    /// The sources with requests that have not ended.
+    /// The sources with outstanding requests.
     sources: BTreeMap<NodeId, SourceProgress>,
-    /// The requests that have not ended, for each namespace with one. No namespace uses the limits of another (INV-TENANT).
+    /// The outstanding requests for each namespace that has any. No namespace uses another namespace's limits (INV-TENANT).
     namespaces: BTreeMap<NamespaceId, NamespaceRequests>,
     unsent: Vec<(NodeId, CopyRequest)>,
     arrived: Vec<Lease>,
@@ -73,7 +74,7 @@ struct FetchState {
 /// The leases on the latest copies.
 #[derive(Default)]
 struct CopyLeases {
-    /// Each lease with its end, the oldest first.
+    /// Each lease with its expiry time, oldest first.
     leases: VecDeque<(Instant, Lease)>,
     leased_bytes: u64,
 }
@@ -86,7 +87,7 @@ struct NamespaceRequests {
 
 struct SourceProgress {
     request_count: usize,
-    /// When its latest block has arrived, or else when its first request began.
+    /// When the source's latest block arrived, or otherwise when its first request started.
     active_at: Instant,
 }
 
@@ -103,8 +104,8 @@ impl<H: Host> Fetches<H> {
         }
     }
 
-    /// Requests the blocks that are neither stored nor in flight, and waits for all of them until `wait_end`. Returns the
-    /// state of each block.
+    /// Requests the blocks that are neither stored nor in flight, and waits for all of them until `wait_end`. Returns each
+    /// block's state.
     ///
     /// *Cancel safety*: the transfers continue, because other ranks wait for them too.
     pub async fn fetch(&self, request: &FetchRequest, wait_end: Instant) -> Vec<FetchOutcome> {
@@ -214,7 +215,7 @@ impl<H: Host> Fetches<H> {
         request.ids.iter().map(outcome).collect()
     }
 
-    /// Sends one request, and waits for its end. The blocks that have not arrived by then are unavailable.
+    /// Sends one request and waits for it to finish. The blocks that have not arrived by then are unavailable.
     async fn send(&self, source: NodeId, request: CopyRequest) {
         self.node.host.request_popular_copies(source, &request).await;
 
@@ -239,7 +240,7 @@ impl CopyLeases {
         self.leases.push_back((Instant::now() + LEASE_DURATION, lease));
     }
 
-    /// Releases the leases that have ended, and the oldest ones above `bytes_max`. Returns when the next one ends.
+    /// Releases expired leases, and the oldest leases beyond `bytes_max`. Returns when the next lease expires.
     fn release(&mut self, bytes_max: u64) -> Option<Instant> {
         while let Some((ends_at, lease)) = self.leases.front() {
             if *ends_at > Instant::now() && self.leased_bytes <= bytes_max {

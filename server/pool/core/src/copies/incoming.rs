@@ -1,6 +1,6 @@
-//! Copies that other nodes send, and whether this node accepts them.
+//! Incoming copies from other nodes, and their admission.
 //!
-//! The frame of a copy has its purpose and its rank, so the decision needs no earlier agreement with the sender.
+//! A copy's frame carries its purpose and eviction rank, so admission needs no prior agreement with the sender.
 
 use std::sync::Arc;
 
@@ -48,12 +48,12 @@ impl<H: Host> IncomingCopies<H> {
         Self { node, popular, fetches }
     }
 
-    /// Decides whether this node accepts a copy. A pinned block is always accepted, and so is a block that is stored here
-    /// already. Call this before memory is reserved for the copy, because the reservation may evict blocks.
+    /// Decides whether this node accepts a copy. A pinned block is always accepted, and so is a block that is already stored
+    /// here. Call this before memory is reserved for the copy, because the reservation may evict blocks.
     ///
     /// # Errors
-    /// [`BlockStatus::Outranked`] if the node is full of more valuable blocks. [`BlockStatus::Full`] if it is beyond its
-    /// write budget, or takes no moves of this namespace. The sender chooses another node.
+    /// [`BlockStatus::Outranked`] if the node is full of more valuable blocks. [`BlockStatus::Full`] if it is over its write
+    /// budget, or accepts no moves for this namespace. The sender chooses another node.
     pub fn admit(&self, copy: &IncomingCopy) -> Result<(), BlockStatus> {
         if copy.is_pinned || self.is_stored(copy) {
             return Ok(());
@@ -61,11 +61,11 @@ impl<H: Host> IncomingCopies<H> {
         self.check_space(copy)
     }
 
-    /// Runs `put`, which stores an admitted copy with its rank, and returns its result. A new block is recorded as a copy
-    /// that has just arrived, so that this node does not replicate it or move it on at once.
+    /// Runs `put`, which stores an admitted copy with its eviction rank, and returns its result. A new block is recorded as a
+    /// copy that has just arrived, so that this node does not immediately replicate it or move it again.
     ///
     /// # Errors
-    /// That of `put`.
+    /// The error that `put` returns.
     pub async fn store<T, E>(
         &self,
         copy: &IncomingCopy,
@@ -76,8 +76,8 @@ impl<H: Host> IncomingCopies<H> {
             return put.await;
         }
 
-        // The arrival is recorded before the put, because the store reports the new block before the put ends. The block
-        // would otherwise be taken for a client's block.
+        // The arrival is recorded before the put, because the store reports the new block before the put returns. The block
+        // would otherwise be mistaken for a client's block.
         if copy.purpose == CopyPurpose::Popular {
             self.popular.record_copy(copy.id, self.fetches.is_in_flight(&copy.id));
         }

@@ -1,4 +1,4 @@
-//! The reasons for which a node copies blocks to another one, and the side that receives them.
+//! Block copies between nodes: each reason for sending a copy, and the receiving side.
 
 pub(crate) mod fetch;
 pub(crate) mod incoming;

@@ -1,13 +1,13 @@
-//! Moves: a node that lacks space gives the blocks that it would evict next to nodes with space or less valuable blocks.
-//! A node with drives gives them only to a cold node. Beyond its write budget, it gives the blocks that wait for the budget
-//! to any node.
+//! Moves: a node that is low on space sends its next eviction victims to nodes that have free space or less valuable blocks.
+//! A node with drives sends them only to a cold node. A node that is over its write budget sends the blocks waiting for that
+//! budget to any node.
 //!
-//! Eviction takes a chain from its end, and a move from its start. If moves fall behind, the node therefore loses the
-//! ends of chains, and the moved blocks stay useful.
+//! Eviction takes a chain's tail first, and a move takes its head first. If moves fall behind, the node therefore loses chain
+//! tails, and the moved blocks stay useful.
 //!
 //! *Invariants*: The source releases a block only after the target has acknowledged it on its last tier (INV-ACK) and the
-//! directory lists it there, so every lookup finds a location. A move that fails at any step leaves the block on its
-//! source, and at worst a surplus copy on the target. The source keeps no record of a move, so a crash needs no recovery.
+//! directory lists it there, so every lookup finds a location. A move that fails at any step leaves the block on its source,
+//! and at worst a surplus copy on the target. The source does not persist moves, so a crash needs no recovery.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,11 +32,11 @@ use crate::transfer::{
     Transfer, Transfers,
 };
 
-/// Number of pieces that are moved at a time. A piece is a set of blocks that are chosen together. Some pieces are being
+/// Number of pieces that are moved concurrently. A piece is a set of blocks that are chosen together. Some pieces are being
 /// copied while others wait for the directory.
 const PIECES_MAX: usize = 4;
-/// Limit of the bytes in a piece, in multiples of the bytes that may be in flight. The blocks of one request stay
-/// together, so the last request of a piece may exceed the limit.
+/// Maximum piece size, as a multiple of the in-flight byte limit. One request's blocks stay together, so the last request in
+/// a piece may exceed the maximum.
 const PIECE_WINDOWS_MAX: u64 = 4;
 /// Pause after a check that has found nothing to move, so that a stream of puts causes few checks.
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
@@ -86,7 +86,7 @@ impl<H: Host> Moves<H> {
         }
     }
 
-    /// Wakes a task that checks whether the node lacks space, and moves blocks if so. Does not wait for that task.
+    /// Wakes a task that checks whether the node is low on space, and moves blocks if so. Does not wait for that task.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }
@@ -100,13 +100,13 @@ impl<H: Host> Moves<H> {
         chosen.bytes -= u64::from(block.payload_len);
     }
 
-    /// Runs [`PIECES_MAX`] concurrent loops that move blocks while the node lacks space. Never returns.
+    /// Runs [`PIECES_MAX`] concurrent loops that move blocks while the node is low on space. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         join_all((0..PIECES_MAX).map(|_| self.move_pieces())).await;
     }
 
-    /// Waits until the node may lack space, chooses a piece, which is a set of blocks that move together, and moves it.
-    /// Repeats this for ever.
+    /// Waits until the node may be low on space, chooses a piece (a set of blocks that move together), and moves it. Repeats
+    /// forever.
     async fn move_pieces(self: &Arc<Self>) {
         loop {
             self.wakeup.notified().await;
@@ -122,7 +122,7 @@ impl<H: Host> Moves<H> {
             self.wake();
             let released_count = self.move_piece(piece).await;
             if released_count == 0 {
-                // The same blocks would fail again until the coordinator names new targets, in its answer to the next
+                // The same blocks would fail again until the coordinator names new targets in its response to the next
                 // report.
                 tokio::time::sleep(REPORT_INTERVAL).await;
             }
@@ -161,8 +161,8 @@ impl<H: Host> Moves<H> {
         self.node.store.deferred(bytes_max, |id| self.must_stay(id))
     }
 
-    /// Chooses the blocks that the store would evict next, as many as the node lacks space for, up to about `bytes_max`.
-    /// Chooses none unless some target would accept the least valuable block.
+    /// Chooses the blocks that the store would evict next, enough to cover the node's space shortfall, up to about
+    /// `bytes_max`. Chooses none unless some target would accept the least valuable block.
     fn choose_coldest(&self, bytes_max: u64) -> Vec<AgedBlock> {
         // The blocks that were chosen for other moves are about to leave, so their space counts as free.
         let chosen_bytes = self.chosen.lock().bytes;
@@ -178,8 +178,8 @@ impl<H: Host> Moves<H> {
         }
 
         let mut piece = self.node.store.coldest(bytes_to_move.min(bytes_max), |id| self.must_stay(id));
-        // Adjacent blocks with an equal time of last use count as the chain of one request. Each chain moves from its
-        // start, because eviction takes it from its end.
+        // Adjacent blocks with the same last-use time count as one request's chain. Each chain moves head first, because
+        // eviction takes its tail first.
         for chain in piece.chunk_by_mut(AgedBlock::is_used_with) {
             chain.sort_by_key(|block| block.depth);
         }
@@ -193,8 +193,8 @@ impl<H: Host> Moves<H> {
         is_chosen || self.node.arrivals.lock().purpose_of(id).is_some()
     }
 
-    /// Moves the blocks of a piece to other nodes. A block of which other nodes have enough copies is released without a
-    /// transfer, and a block that no target would accept stays. Returns how many blocks have left this node.
+    /// Moves a piece's blocks to other nodes. A block with enough copies on other nodes is released without a transfer, and a
+    /// block that no target would accept stays. Returns how many blocks have left this node.
     async fn move_piece(&self, piece: Vec<AgedBlock>) -> usize {
         let ids: Vec<BlockId> = piece.iter().map(|block| block.id).collect();
         let Some(replicas) = self.node.host.find_replicas(&ids).await else {
@@ -232,21 +232,21 @@ impl<H: Host> Moves<H> {
         surplus_count + moved_count
     }
 
-    /// Releases blocks of which other nodes seem to have enough copies, if a second lookup confirms that. Ends the moves
-    /// of all `blocks`, and returns how many were released.
+    /// Releases blocks that appear to have enough copies on other nodes, if a second lookup confirms this. Finishes the moves
+    /// for all `blocks`, and returns how many were released.
     async fn release_surplus(&self, blocks: Vec<AgedBlock>) -> usize {
         if blocks.is_empty() {
             return 0;
         }
-        // While another node moves a replica, the directory lists it twice, so the block only seems to have a surplus
-        // copy. After this wait, such a move has ended.
+        // While another node moves a replica, the directory lists it twice, so the block only seems to have a surplus copy.
+        // After this wait, such a move has finished.
         if blocks.iter().any(|block| self.node.replicas_of(block.id.namespace) > 1) {
             tokio::time::sleep(DOUBLE_LISTING_TIME).await;
         }
 
         let ids: Vec<BlockId> = blocks.iter().map(|block| block.id).collect();
         let replicas = self.node.host.find_replicas(&ids).await.unwrap_or_default();
-        // A cold node learns of no uses while the block is here (INV-RANK). Its answer also confirms its copy.
+        // A cold node receives no use updates while the block is here (INV-RANK). Its response also confirms its copy.
         let plan = self.node.plan();
         let mut ranks = Vec::new();
         for (block, replicas) in blocks.iter().zip(&replicas) {
@@ -274,9 +274,8 @@ impl<H: Host> Moves<H> {
         released_count
     }
 
-    /// Chooses the target of a block, records the move in `member`, and returns the transfer; `None` if no target would
-    /// accept the block. `previous_target`, the target of the block before, is preferred, so that a chain stays on one
-    /// node.
+    /// Chooses a block's target, records the move in `member`, and returns the transfer; `None` if no target would accept the
+    /// block. `previous_target`, the preceding block's target, is preferred, so that a chain stays on one node.
     fn plan_move(
         &self,
         member: &mut PoolMember,
@@ -310,7 +309,7 @@ impl<H: Host> Moves<H> {
         (keeps_zones || target.is_cold) && replicas.iter().all(|replica| replica.node.0 != target.node_id)
     }
 
-    /// Copies the blocks of a piece, and sends each result to `copied`, in the order of the transfers.
+    /// Copies a piece's blocks and sends each result to `copied`, in transfer order.
     async fn copy_piece(&self, transfers: Vec<Transfer>, copied: mpsc::UnboundedSender<EndedTransfer>) {
         let closed = ClosedTargets::default();
         let copies = stream::iter(transfers).map(|transfer| self.copy_moved_block(transfer, &closed));
@@ -320,10 +319,10 @@ impl<H: Host> Moves<H> {
         }
     }
 
-    /// Copies one block of a piece to its target, and returns the outcome.
+    /// Copies one block in a piece to its target, and returns the outcome.
     ///
-    /// `closed` has the pairs of a target and a namespace for which this piece sends nothing more. The block is skipped
-    /// if its pair is there, and the pair is added if the target is full or fails.
+    /// `closed` holds the (target, namespace) pairs for which this piece sends nothing more. The block is skipped if its pair
+    /// is there, and the pair is added if the target is full or fails.
     async fn copy_moved_block(&self, transfer: Transfer, closed: &ClosedTargets) -> EndedTransfer {
         let destination = (transfer.target, transfer.block.id.namespace);
         let bytes = u64::from(transfer.block.payload_len);
@@ -348,8 +347,8 @@ impl<H: Host> Moves<H> {
         EndedTransfer { transfer, outcome }
     }
 
-    /// Receives the ended transfers of a piece from `copied`, and releases the blocks that their targets have newly
-    /// stored. All other blocks stay on this node. Returns the number of released blocks.
+    /// Receives a piece's finished transfers from `copied`, and releases the blocks that their targets have newly stored. All
+    /// other blocks stay on this node. Returns the number of released blocks.
     async fn release_piece(&self, mut copied: mpsc::UnboundedReceiver<EndedTransfer>) -> usize {
         let mut released_count = 0;
         let mut batch = Vec::new();
@@ -412,7 +411,7 @@ impl<H: Host> Moves<H> {
 
         self.transfers.withdraw(&withdrawn).await;
         for transfer in &withdrawn {
-            // A use of the block may have been sent to the withdrawn copy instead of a replica, so the rank is sent
+            // A use of the block may have been sent to the withdrawn copy instead of a replica, so the eviction rank is sent
             // again.
             store.mark_rank_changed(&transfer.block.id);
         }

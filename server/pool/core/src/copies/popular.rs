@@ -1,8 +1,8 @@
-//! Additional copies of popular blocks, in the memory of the nodes whose clients read them.
+//! Additional copies of popular blocks, kept in memory on the nodes whose clients read them.
 //!
-//! A node requests a copy when its clients look up a remote block repeatedly. The node with the block sends it only if the
-//! block is in fact read often, so copies cost less traffic than they save. They are not written to disk. A copy is
-//! removed when the clients of its own node no longer look it up, unless the cluster needs it by then.
+//! A node requests a copy when its clients repeatedly look up a remote block. The source node sends the block only if it is
+//! actually read often, so copies cost less traffic than they save. Copies are not written to disk. A copy is removed when
+//! local clients no longer look it up, unless the cluster needs it by then.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::transfer::{CopyOutcome, TARGET_BLOCKS_MAX, Transfer, Transfers};
 const READS_MIN: u8 = 4;
 /// Lookups of a remote block after which a node requests a copy.
 const LOOKUPS_MIN: u8 = 2;
-/// Counters of reads and of lookups. A large host serves about as many blocks between two halvings.
+/// Number of read counters, and of lookup counters. A large host serves about this many blocks between two halvings.
 const COUNTERS: usize = 1 << 18;
 /// Time without a lookup after which a copy is removed. The counters are halved at the same interval.
 const COOL_DOWN: Duration = Duration::from_secs(30);
@@ -45,7 +45,7 @@ const REQUESTS_MAX: usize = 2;
 /// Blocks of one request that are in flight at a time.
 const IN_FLIGHT_MAX: usize = 4;
 
-/// The copies on this node, and the counters that decide about them.
+/// The popular-block copies on this node, and the counters that decide which blocks to copy and keep.
 pub struct PopularCopies<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
@@ -90,20 +90,21 @@ impl<H: Host> PopularCopies<H> {
         self.copies.lock().insert(id, Instant::now() + lifetime);
     }
 
-    /// Counts a client's read of a block over the network. Only blocks with enough such reads are copied to other nodes.
+    /// Counts a client's block read over the network. Only blocks with enough such reads are copied to other nodes.
     pub fn record_remote_read(&self, id: &BlockId) {
         self.reads.increment(id);
     }
 
-    /// Whether this node has a block only as an additional copy of a popular block, and not as a replica. Such a copy
-    /// must not be pinned, or a pinned prompt would stay on every host.
+    /// Whether this node has a block only as a popular-block copy, and not as a replica. Such a copy must not be pinned, or a
+    /// pinned prompt would stay on every host.
     pub fn is_copy(&self, id: &BlockId) -> bool {
         let is_listed = self.copies.lock().contains_key(id);
         is_listed && !self.node.store.contains(id).nvme
     }
 
-    /// Serves the request of `target` for copies, in order, and stops at the first failure. Unless engines await them, sends
-    /// only the blocks that clients have often read from this node, and none while it serves too many requests.
+    /// Serves a copy request from `target` in order, and stops at the first failure. Unless engines are waiting for the
+    /// blocks, sends only those that clients have often read from this node, and sends none while the node is serving too
+    /// many requests.
     ///
     /// *Cancel safety*: the target may have stored some copies.
     pub async fn send_copies(&self, target: NodeId, request: CopyRequest) {
@@ -216,8 +217,8 @@ impl<H: Host> PopularCopies<H> {
         outcome
     }
 
-    /// Waits until lookups have named blocks that are worth a copy, and requests those that this node lacks, within its
-    /// memory budget for copies. Never returns.
+    /// Waits until lookups have identified blocks that are worth copying, and requests those that this node does not have,
+    /// within its memory budget for copies. Never returns.
     async fn request_copies(self: &Arc<Self>) {
         loop {
             self.has_wanted.notified().await;
@@ -240,8 +241,8 @@ impl<H: Host> PopularCopies<H> {
         }
     }
 
-    /// Returns how many bytes of further copies this node may request: the unused part of the arena's share for copies,
-    /// or half of the free memory if that is more. Returns zero if the node accepts no blocks from others.
+    /// Returns how many more copy bytes this node may request: the unused part of the arena's share for copies, or half the
+    /// free memory if that is more. Returns zero if the node accepts no blocks from other nodes.
     pub(crate) async fn copy_budget_bytes(self: &Arc<Self>) -> u64 {
         if self.node.config.is_cold || self.node.accepting_node().is_none() {
             return 0;
@@ -325,8 +326,8 @@ impl PopularityCounters {
         self.counter(id).load(Ordering::Relaxed)
     }
 
-    /// Increments the counter of a block, and returns the new count. The count stops at a small value, so that two
-    /// halvings end a block's popularity. Concurrent calls may count as one.
+    /// Increments a block's counter and returns the new count. The count saturates at a small value, so that two halvings
+    /// clear a block's popularity. Concurrent calls may count as one.
     fn increment(&self, id: &BlockId) -> u8 {
         let count = (self.count(id) + 1).min(2 * READS_MIN);
         self.counter(id).store(count, Ordering::Relaxed);

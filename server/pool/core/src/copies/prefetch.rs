@@ -28,7 +28,7 @@ const IN_FLIGHT_MIN: usize = 8;
 /// One prefetch call may fill at most 1/N of a tier, where N is this value. A larger call would evict the blocks that
 /// it has just loaded.
 const TIER_DIVISOR: u64 = 2;
-/// Time limit of one round of promotions. The blocks that remain are promoted after their next use.
+/// Timeout for one promotion round. The remaining blocks are promoted after their next use.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Where blocks will be needed.
@@ -40,7 +40,7 @@ pub struct PrefetchTarget {
     pub tier: LocalTier,
 }
 
-/// Carries out the prefetches for the blocks of one node.
+/// Executes prefetches for one node's blocks.
 pub struct Prefetcher<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
@@ -65,8 +65,8 @@ impl<H: Host> Prefetcher<H> {
         }
     }
 
-    /// Queues blocks of this cold node for a copy to `target`, whose engines have used them. This node keeps its own
-    /// copies, so that their next eviction needs no transfer. Each namespace may queue the blocks of the longest prompt.
+    /// Queues this cold node's blocks for copying to `target`, whose engines have used them. This node keeps its own copies,
+    /// so that their next eviction needs no transfer. Each namespace may queue as many blocks as the longest prompt has.
     pub fn promote(&self, target: NodeId, ids: impl Iterator<Item = BlockId>) {
         let mut promotions = self.promotions.lock();
         for id in ids {
@@ -78,7 +78,7 @@ impl<H: Host> Prefetcher<H> {
         self.has_promotions.notify_one();
     }
 
-    /// Carries out the promotions. Never returns.
+    /// Executes the promotions. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             self.has_promotions.notified().await;
@@ -92,7 +92,7 @@ impl<H: Host> Prefetcher<H> {
         }
     }
 
-    /// Copies blocks to the last tier of `target`, the starts of their chains first.
+    /// Copies blocks to the last tier on `target`, chain heads first.
     async fn promote_to(&self, target: NodeId, mut blocks: Vec<BlockId>) {
         let Some(node) = self.node.accepting_peer(target).filter(|node| !node.is_cold) else { return };
         let tier = if node.nvme_capacity_bytes > 0 { LocalTier::Nvme } else { LocalTier::Host };
@@ -100,11 +100,11 @@ impl<H: Host> Prefetcher<H> {
         self.prefetch(blocks, &PrefetchTarget { node, tier }, None, Instant::now() + PROMOTION_TIMEOUT).await;
     }
 
-    /// Brings blocks of this node to a target in the order of their chain, and returns the result for each. Only as many
-    /// blocks as fill half of the target's tier are prefetched, and the others get the outcome `Full`.
+    /// Brings this node's blocks to a target in chain order, and returns the result for each. Only as many blocks as fill
+    /// half the target's tier are prefetched, and the others get the outcome `Full`.
     ///
-    /// All blocks count as used at the start of the `request`, or of this call, so that the end of the chain is still
-    /// evicted first.
+    /// All blocks count as used when the `request`, or else this call, started, so that the chain's tail is still evicted
+    /// first.
     ///
     /// *Cancel safety*: a dropped call stops. Blocks that have arrived stay where they are.
     pub async fn prefetch(
@@ -189,12 +189,11 @@ impl<H: Host> Prefetcher<H> {
     }
 }
 
-/// Limits the blocks in flight. A block first waits among those of its namespace, so only a few blocks of each namespace are
-/// ahead of it in the queue of the node.
+/// Limits the blocks in flight. A block first waits in its namespace's queue, so only a few blocks from each namespace are
+/// ahead of it in the node's queue.
 struct PrefetchPermits {
     node: Semaphore,
-    /// Half of the node's permits, so that the slow or numerous calls of one namespace do not delay those of others
-    /// (INV-TENANT).
+    /// Half the node's permits, so that one namespace's slow or numerous calls do not delay other namespaces (INV-TENANT).
     per_namespace: usize,
     /// Only operators create namespaces, so entries are not removed.
     namespaces: Mutex<BTreeMap<NamespaceId, Arc<Semaphore>>>,
@@ -209,8 +208,8 @@ impl PrefetchPermits {
         }
     }
 
-    /// Waits for a permit of the namespace, and then for one of the node. The semaphores are never closed, so the result is
-    /// never `None`.
+    /// Waits for a namespace permit, and then for a node permit. The semaphores are never closed, so the result is never
+    /// `None`.
     async fn acquire(&self, namespace: NamespaceId) -> Option<(OwnedSemaphorePermit, SemaphorePermit<'_>)> {
         let namespace_permit = self.semaphore_of(namespace).acquire_owned().await.ok()?;
         let node_permit = self.node.acquire().await.ok()?;

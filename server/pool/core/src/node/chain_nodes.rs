@@ -1,12 +1,12 @@
-//! The nodes on which the chains of recent requests end, so that their puts can continue there.
+//! The node on which each recent request's chain ends, so that the request's puts can continue there.
 //!
-//! The lookup of a put has only the new blocks. The request's earlier lookup has shown where the stored ones are.
+//! A put's lookup contains only the new blocks. The request's earlier lookup showed where the stored blocks are.
 
 use hearth_proto::{NamespaceId, TraceId};
 use rustc_hash::FxHashMap;
 
-/// Number of requests in each of the two generations: more than the engines of a host run at a time. A forgotten request
-/// only spreads its chain over a further node.
+/// Requests per generation, for two generations. This is more than a host's engines run concurrently. Forgetting a request
+/// only spreads its chain over one more node.
 const GENERATION_REQUESTS_MAX: usize = 4_096;
 
 type RequestKey = (NamespaceId, TraceId);

@@ -1,7 +1,7 @@
 //! The hit rate that the cluster would have with other capacities (docs/internals/pool.md).
 //!
-//! Every node samples the lookups and puts of its clients, and adds the sample to its reports. The coordinator passes
-//! the samples of all nodes through one [`Shards`], and answers each report with the curve.
+//! Every node samples its clients' lookups and puts, and adds the sample to its reports. The coordinator passes all nodes'
+//! samples through one [`Shards`], and responds to each report with the curve.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,16 +15,16 @@ use crate::context::NodeContext;
 use crate::host::Host;
 use crate::policy::{REPORT_INTERVAL, Shards, THRESHOLD_MAX, remaining_weight};
 
-/// The capacities of the curve, as multiples of the present capacity.
+/// The capacities on the curve, as multiples of the current capacity.
 const CAPACITY_FACTORS: [f64; 5] = [0.25, 0.5, 1.0, 2.0, 4.0];
-/// Half-life of a lookup's weight. The documentation of `HitRateCurve` in `pool.proto` states this value.
+/// Half-life of a lookup's weight. The `HitRateCurve` documentation in `pool.proto` states this value.
 const HALF_LIFE: Duration = Duration::from_secs(6 * 3_600);
 /// Largest number of uses in a report (INV-BOUND). They stand for half a million blocks per second or more.
 const REPORT_USES_MAX: usize = 4_096;
 /// With fewer blocks in the sample, the estimated sizes are often wrong by more than a tenth.
 const SAMPLED_BLOCKS_MIN: usize = 100;
 
-/// Samples the traffic of this node, and estimates the hit rates of the cluster while this node is the coordinator.
+/// Samples this node's traffic, and estimates the cluster's hit rates while this node is the coordinator.
 pub struct HitRates<H> {
     node: Arc<NodeContext<H>>,
     /// Blocks whose hashes are below this value are sampled. The coordinator sets it.
@@ -34,7 +34,7 @@ pub struct HitRates<H> {
     /// The puts since the last report. They wait for one more report, so that they reach the coordinator after the lookup
     /// that missed their blocks. That lookup may be in the report of another node, and would otherwise count as a hit.
     delayed_puts: Mutex<Vec<v1::SampledUse>>,
-    /// The curve in the coordinator's last answer.
+    /// The curve in the coordinator's last response.
     curve: Mutex<Option<v1::HitRateCurve>>,
     /// `None` until this node has been the coordinator.
     estimate: Mutex<Option<HitRateEstimate>>,
@@ -61,12 +61,12 @@ impl<H: Host> HitRates<H> {
         }
     }
 
-    /// Returns the hit rates of the whole cluster; `None` if no coordinator has answered this node's last report.
+    /// Returns the cluster-wide hit rates, or `None` if no coordinator responded to this node's last report.
     pub fn curve(&self) -> Option<v1::HitRateCurve> {
         self.curve.lock().clone()
     }
 
-    /// Records that a client has put a block. Copies between nodes are no use of a block, and must not be recorded.
+    /// Records that a client has put a block. Copies between nodes do not count as a use and must not be recorded.
     pub fn record_put(&self, id: &BlockId, payload_bytes: usize) {
         let hash = sampling_hash(id);
         if hash >= self.threshold.load(Ordering::Relaxed) {
@@ -83,7 +83,7 @@ impl<H: Host> HitRates<H> {
         }
     }
 
-    /// Records the lookup of an engine that wants to load the blocks. `blocks` has the replicas of each key.
+    /// Records a lookup by an engine that wants to load the blocks. `blocks` holds each key's replicas.
     pub fn record_lookup(&self, namespace: NamespaceId, keys: &[BlockKey], blocks: &[v1::BlockReplicas]) {
         let threshold = self.threshold.load(Ordering::Relaxed);
         let mut uses = Vec::new();
@@ -102,13 +102,13 @@ impl<H: Host> HitRates<H> {
         }
     }
 
-    /// Returns the traffic for a report, and begins the next sample with the delayed puts.
+    /// Returns the traffic for a report, and starts the next sample with the delayed puts.
     pub(crate) fn take_sample(&self) -> v1::TrafficSample {
         let uses = std::mem::take(&mut *self.delayed_puts.lock());
         std::mem::replace(&mut *self.sample.lock(), v1::TrafficSample { looked_up_blocks: 0, uses })
     }
 
-    /// Applies the curve in the coordinator's answer. Without an answer, the node keeps its threshold.
+    /// Applies the curve from the coordinator's response. Without a response, the node keeps its threshold.
     pub(crate) fn set_curve(&self, curve: Option<v1::HitRateCurve>) {
         if let Some(curve) = &curve {
             self.threshold.store(curve.sample_threshold.min(THRESHOLD_MAX), Ordering::Relaxed);
@@ -122,7 +122,7 @@ impl<H: Host> HitRates<H> {
         let is_first_report = guard.is_none();
         let estimate = guard.get_or_insert_default();
 
-        // The curve is reused for one round of reports, so that its cost does not grow with the number of nodes.
+        // The curve is reused for one report round, so that its cost does not grow with the node count.
         let now = self.node.started_at.elapsed();
         if is_first_report || now.saturating_sub(estimate.computed_at) >= REPORT_INTERVAL {
             estimate.compute_curve(self.capacity_bytes(), now);
@@ -131,7 +131,7 @@ impl<H: Host> HitRates<H> {
         estimate.curve.clone()
     }
 
-    /// Returns the size of the last tiers of all members: of their disks, or of their memory if they have none.
+    /// Returns the total last-tier size across all members: their disks, or their memory if they have no disks.
     fn capacity_bytes(&self) -> u64 {
         let mut total_bytes: u64 = 0;
         for node in self.node.host.nodes().iter().filter(|node| node.is_expected()) {

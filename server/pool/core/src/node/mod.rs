@@ -1,4 +1,4 @@
-//! One node of the pool: its parts, and the events and questions that concern several of them.
+//! A pool node: its components, and the events and queries that involve more than one component.
 
 mod chain_nodes;
 mod hit_rates;
@@ -29,7 +29,7 @@ use crate::policy::PutContext;
 use crate::ranks::EvictionRankExchange;
 use crate::transfer::Transfers;
 
-/// The part of one node in the pool of all stores.
+/// One node's role in the pool that all stores form.
 pub struct PoolNode<H> {
     /// Accepts or refuses the copies of other nodes.
     pub incoming: IncomingCopies<H>,
@@ -43,7 +43,7 @@ pub struct PoolNode<H> {
     pub ranks: Arc<EvictionRankExchange<H>>,
     /// Exchanges free space and quotas with the coordinator.
     pub reports: Arc<SpaceReports<H>>,
-    /// The figures for status and metrics.
+    /// The statistics for status and metrics.
     pub usage: Arc<PoolUsage<H>>,
     /// Estimates the hit rate of the cluster at other capacities.
     pub hit_rates: Arc<HitRates<H>>,
@@ -97,17 +97,17 @@ impl<H: Host> PoolNode<H> {
         })
     }
 
-    /// Whether this node is the tier of remote storage.
+    /// Whether this node is a cold node, which serves as the remote storage tier.
     pub fn is_cold(&self) -> bool {
         self.node.config.is_cold
     }
 
-    /// The store of this node.
+    /// This node's store.
     pub fn store(&self) -> &Store {
         &self.node.store
     }
 
-    /// Runs all tasks until the future is dropped, which aborts the transfers in flight and loses no block.
+    /// Runs all tasks until the future is dropped, which aborts in-flight transfers and loses no block.
     pub async fn run(self: Arc<Self>) {
         // Separate tasks, so that a long step of one does not delay the others. The set aborts them when it is dropped.
         let mut tasks = tokio::task::JoinSet::new();
@@ -120,7 +120,7 @@ impl<H: Host> PoolNode<H> {
         tasks.spawn(Arc::clone(&self.prefetcher).run());
         tasks.spawn(Arc::clone(&self.ranks).run());
 
-        // No task returns, so one that ends has panicked, or its runtime is shutting down.
+        // No task returns, so a task that exits has panicked, or its runtime is shutting down.
         if let Some(Err(error)) = tasks.join_next().await
             && error.is_panic()
         {
@@ -133,13 +133,13 @@ impl<H: Host> PoolNode<H> {
         &self.node.host
     }
 
-    /// The counters of replicas and repairs.
+    /// The replica and repair counters.
     pub fn counters(&self) -> &Arc<ReplicationCounters> {
         &self.node.counters
     }
 
-    /// Handles the blocks that the store has added or removed. Each added block receives a retention that has waited for
-    /// it, and is queued if it needs replicas. Additions also wake the moves, because the node may now lack space.
+    /// Handles the blocks that the store has added or removed. Each added block receives any retention that was waiting for
+    /// it, and is queued if it needs replicas. Additions also wake the move tasks, because the node may now be low on space.
     pub fn observe_deltas(&self, deltas: &[BlockDelta]) {
         let added: Vec<&BlockDelta> = deltas.iter().filter(|delta| delta.added).collect();
         if added.is_empty() {
@@ -150,13 +150,13 @@ impl<H: Host> PoolNode<H> {
         self.moves.wake();
     }
 
-    /// Records that changes of the store were lost, so that a search has to find the new blocks.
+    /// Records that store deltas were lost, so that a search has to find the new blocks.
     pub fn record_lost_deltas(&self) {
         self.repairs.record_lost_deltas();
     }
 
-    /// Records that the store has received the pins of the cluster. Until this call, the node applies no quotas and
-    /// evicts nothing for a drain or a full directory, because it could hit a pinned block.
+    /// Records that the store has received the cluster's pins. Until this call, the node applies no quotas and evicts nothing
+    /// for a drain or a full directory, because it could evict a pinned block.
     pub fn notify_pins_applied(&self) {
         self.node.record_pins_applied();
     }
@@ -170,8 +170,8 @@ impl<H: Host> PoolNode<H> {
         }
     }
 
-    /// Records the lookup of an engine, which counts as a use of the stored blocks. `blocks` has the replicas of each key,
-    /// and `request` is the trace of the engine's request.
+    /// Records an engine's lookup, which counts as a use of the stored blocks. `blocks` holds each key's replicas, and
+    /// `request` is the engine request's trace.
     pub fn record_lookup(
         &self,
         namespace: NamespaceId,
@@ -190,7 +190,7 @@ impl<H: Host> PoolNode<H> {
         }
     }
 
-    /// Returns how many payload bytes of new blocks a client may put here without asking for [`PoolNode::overflow`].
+    /// Returns how many new payload bytes a client may put here without calling [`PoolNode::overflow`].
     pub fn put_space_bytes(&self, namespace: NamespaceId) -> u64 {
         if self.node.store.last_tier().has_deferred_writes {
             // `overflow` directs no put elsewhere while writes are deferred.
@@ -201,12 +201,12 @@ impl<H: Host> PoolNode<H> {
             .with_member(|member, space, now| member.unannounced_put_bytes(namespace, space, &lowest, now))
     }
 
-    /// Decides which other nodes should take a put of `request`, which has `new_blocks` blocks of `block_bytes` each. A
-    /// node with drives chooses one node for the whole put. A node with only memory divides the part that would evict
-    /// blocks here. The space for the blocks that stay is reserved here.
+    /// Decides which other nodes should take a put for `request`. The put has `new_blocks` blocks of `block_bytes` each. A
+    /// node with drives chooses one node for the whole put. A node with only memory divides the part that would evict blocks
+    /// here. The space for the blocks that stay is reserved here.
     ///
-    /// Returns each of these nodes with the payload bytes to send there. The result is empty if the put fits, or if no
-    /// other node has less valuable blocks.
+    /// Returns each chosen node with the payload bytes to send there. The result is empty if the put fits, or if no other
+    /// node has less valuable blocks.
     pub fn overflow(
         &self,
         namespace: NamespaceId,
@@ -214,8 +214,8 @@ impl<H: Host> PoolNode<H> {
         block_bytes: u64,
         request: Option<TraceParent>,
     ) -> Vec<v1::PutOverflow> {
-        // While blocks wait here for the write budget, no put is split: the end of a chain would reach the disk of
-        // another node before its start is written. The waiting blocks are moved instead.
+        // While blocks wait here for the write budget, no put is split: a chain's tail would reach another node's disk before
+        // its head is written. The waiting blocks are moved instead.
         if self.node.store.last_tier().has_deferred_writes {
             return Vec::new();
         }

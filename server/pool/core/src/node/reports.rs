@@ -1,8 +1,8 @@
-//! Reports of this node's space to the coordinator, whose answers contain the targets, the quotas of namespaces, and what
-//! the other nodes store of each namespace.
+//! This node's space reports to the coordinator. The responses contain the targets, the namespace quotas, and each
+//! namespace's usage on the other nodes.
 //!
-//! Without a coordinator the node keeps its last quotas. It keeps its targets for a few seconds, which covers an election,
-//! and then moves nothing, because the directory could not list a move.
+//! Without a coordinator, the node keeps its last quotas. It keeps its targets for a few seconds, which covers an election.
+//! After that it moves nothing, because the directory could not list a move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::node::usage::PoolUsage;
 use crate::policy::{PoolCoordinator, REPORT_INTERVAL, REPORT_LIFETIME};
 use crate::transfer::Transfers;
 
-/// Sends the reports of this node, and answers those of all nodes while it is the coordinator.
+/// Sends this node's reports, and responds to all nodes' reports while this node is the coordinator.
 pub struct SpaceReports<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
@@ -43,8 +43,8 @@ impl<H: Host> SpaceReports<H> {
         Self { node, transfers, moves, usage, hit_rates, coordinator: Mutex::default(), remote_bytes_set_at }
     }
 
-    /// Handles the report of a node while this node is the coordinator. The answer has the targets for that node's moves,
-    /// its shares of the quotas of namespaces, and the hit rates of the cluster.
+    /// Handles a node's report while this node is the coordinator. The response contains that node's move targets, its
+    /// namespace quota shares, and the cluster's hit rates.
     pub fn coordinate(&self, mut report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
         let traffic = report.traffic.take().unwrap_or_default();
         let quotas = self.node.host.quotas();
@@ -53,8 +53,8 @@ impl<H: Host> SpaceReports<H> {
         answer
     }
 
-    /// Periodically reports this node's space to the coordinator, applies the answer, and wakes the moves, which may have
-    /// new targets. Never returns.
+    /// Periodically reports this node's space to the coordinator, applies the response, and wakes the move tasks, which may
+    /// have new targets. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(REPORT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -62,7 +62,7 @@ impl<H: Host> SpaceReports<H> {
             ticks.tick().await;
             let this = Arc::clone(&self);
             let report = self.node.host.run_blocking(move || this.build_report()).await;
-            // The default answer has no targets, so the previous ones expire without a coordinator.
+            // The default response has no targets, so the previous ones expire without a coordinator.
             let answer = self.send_report(report).await.unwrap_or_default();
             let this = Arc::clone(&self);
             self.node.host.run_blocking(move || this.apply_answer(answer)).await;
@@ -126,8 +126,8 @@ impl<H: Host> SpaceReports<H> {
         }
     }
 
-    /// Delivers a report to the coordinator, which may be this node, and returns the answer. Returns `None` if there is
-    /// no coordinator, or if it does not answer.
+    /// Delivers a report to the coordinator, which may be this node, and returns the response. Returns `None` if there is no
+    /// coordinator, or if it does not respond.
     async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
         let coordinator = self.node.host.coordinator()?;
         if coordinator == self.node.host.node_id() {
@@ -136,8 +136,8 @@ impl<H: Host> SpaceReports<H> {
         self.node.host.report_space(report).await
     }
 
-    /// Applies the coordinator's answer: the targets for moves and overflowing puts, this node's shares of the quotas,
-    /// and the hit rates. Also updates the statistics of evictions, which depend on the targets.
+    /// Applies the coordinator's response: the targets for moves and overflowing puts, this node's quota shares, and the hit
+    /// rates. Also updates the eviction statistics, which depend on the targets.
     fn apply_answer(&self, answer: v1::ReportSpaceResponse) {
         // The victims of a cold node leave the cache.
         let targets = if self.shares_capacity() { answer.targets } else { Vec::new() };
@@ -153,13 +153,13 @@ impl<H: Host> SpaceReports<H> {
         self.hit_rates.set_curve(answer.hit_rates);
     }
 
-    /// Whether the last tier of this node forms one cache with those of the others. A cold node is a tier of its own.
+    /// Whether this node's last tier forms one cache with the other nodes' last tiers. A cold node is a separate tier.
     fn shares_capacity(&self) -> bool {
         self.node.config.is_pooled && !self.node.config.is_cold
     }
 
-    /// Passes the bytes of each namespace on other nodes to the store. Like the targets, the previous values outlast empty
-    /// answers for [`REPORT_LIFETIME`], which covers an election. The fair shares then apply to this node alone.
+    /// Passes each namespace's bytes on other nodes to the store. Like the targets, the previous values outlast empty
+    /// responses for [`REPORT_LIFETIME`], which covers an election. The fair shares then apply to this node alone.
     fn apply_remote_bytes(&self, stored_elsewhere: &[v1::NamespaceBytes]) {
         if stored_elsewhere.is_empty() && self.remote_bytes_set_at.lock().elapsed() < REPORT_LIFETIME {
             return;
@@ -170,8 +170,8 @@ impl<H: Host> SpaceReports<H> {
         self.node.store.set_remote_bytes(remote_bytes.collect());
     }
 
-    /// Sets the quotas of the store to this node's `shares` of the cluster-wide quotas. A namespace that is missing in
-    /// `shares` keeps its previous quota. If it had none, it gets the quota of the whole cluster.
+    /// Sets the store's quotas to this node's `shares` of the cluster-wide quotas. A namespace that is missing from `shares`
+    /// keeps its previous quota. If it had none, it gets the full cluster-wide quota.
     fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
         let last_quotas = self.node.quotas.lock().clone();
         let mut quotas = BTreeMap::new();

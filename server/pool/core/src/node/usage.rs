@@ -1,4 +1,4 @@
-//! This node's part in the figures of the whole cache, for its status and its metrics.
+//! This node's contribution to the cache-wide statistics, for its status and metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,13 +17,13 @@ use crate::counters::SharedCount;
 use crate::host::Host;
 use crate::policy::DecayingSum;
 
-/// Half-life of the recent figures. The documentation of `PoolStatus` in `pool.proto` states this value.
+/// Half-life of the recent statistics. The `PoolStatus` documentation in `pool.proto` states this value.
 const HALF_LIFE: Duration = Duration::from_secs(300);
 /// Time for which a node counts as slow after the last report of a client. Clients name slow nodes in their
 /// lookups, and never report that a node has recovered.
 const SLOW_REPORT_LIFETIME: Duration = Duration::from_secs(60);
 
-/// Counters since the start, and recent figures.
+/// Counters since startup, and recent statistics.
 pub struct PoolUsage<H> {
     node: Arc<NodeContext<H>>,
     moves: Arc<Moves<H>>,
@@ -35,7 +35,7 @@ pub struct PoolUsage<H> {
     slow_nodes: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// The evictions, the sum of the ages of their blocks, the puts and the writes. Old ones count less.
+/// Decaying sums of evictions, evicted block ages, puts and writes.
 struct RecentUsage {
     evictions: RecentCount,
     evicted_idle_ms: RecentCount,
@@ -44,7 +44,7 @@ struct RecentUsage {
     written_bytes: [RecentCount; WriteCause::ALL.len()],
 }
 
-/// The recent growth of a counter of the store.
+/// A store counter's recent growth.
 #[derive(Clone, Copy)]
 struct RecentCount {
     sum: DecayingSum,
@@ -88,7 +88,7 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// Records the nodes that a client finds slow. Ids of unknown nodes are ignored.
+    /// Records the nodes that a client finds slow. Unknown node ids are ignored.
     pub fn record_slow_nodes(&self, node_ids: &[u64]) {
         for id in node_ids.iter().take(SLOW_NODES_MAX) {
             if self.node.host.node(NodeId(*id)).is_some() {
@@ -97,13 +97,13 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// Returns the nodes that a client has found slow at any time since this node started. The metrics need them to reset
-    /// the series of nodes that have recovered.
+    /// Returns the nodes that a client has found slow at any time since this node started. The metrics need them to reset the
+    /// series for nodes that have recovered.
     pub fn ever_slow_node_ids(&self) -> Vec<u64> {
         self.slow_nodes.lock().keys().copied().collect()
     }
 
-    /// Payload bytes of the puts that this node has directed to other nodes.
+    /// Payload bytes in puts that this node has redirected to other nodes.
     pub fn overflow_bytes(&self) -> u64 {
         self.overflow_bytes.value()
     }
@@ -140,7 +140,7 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// Adds the store's puts and writes since the previous call to the recent figures.
+    /// Adds the store's puts and writes since the previous call to the recent statistics.
     pub(crate) fn record_writes(&self) {
         let store = &self.node.store;
         let put_bytes = store.last_tier().client_put_bytes;
@@ -152,7 +152,7 @@ impl<H: Host> PoolUsage<H> {
         }
     }
 
-    /// Adds the store's evictions since the previous call to the recent figures. They also count as avoidable if another
+    /// Adds the store's evictions since the previous call to the recent statistics. They also count as avoidable if another
     /// node would accept the block that the store evicts next, because moves could then have saved the evicted blocks.
     pub(crate) fn record_evictions(&self) {
         let tier = self.node.store.last_tier();

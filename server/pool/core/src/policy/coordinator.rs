@@ -1,6 +1,6 @@
-//! The view of the whole pool on one node, from which it answers the reports of the others.
+//! The coordinator: one node's view of the whole pool, which it uses to respond to the other nodes' reports.
 //!
-//! Nothing here is replicated: a new coordinator has the complete view after one report of each node.
+//! This state is not replicated: a new coordinator has the complete view after one report from each node.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -12,22 +12,23 @@ use crate::policy::member::{REPORT_LIFETIME, target_order};
 use crate::policy::placement::has_free_space;
 use crate::policy::shares::{NamespaceUsage, divide_quota};
 
-/// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report.
+/// Up to this node count, the node ranking and the namespace shares are recomputed for each report.
 const SMALL_CLUSTER_NODES: usize = 16;
 /// In a larger cluster, the ranking and the shares are reused for this time for each node beyond
 /// [`SMALL_CLUSTER_NODES`]. Their computation visits all nodes, so the work per second then does not grow with the
 /// cluster.
 const VIEW_AGE_PER_NODE: Duration = Duration::from_millis(1);
-/// Number of nodes that an answer considers from each source: the best ones, the caller's zone, and the better half.
+/// Number of nodes that a response considers from each source: the best nodes, the caller's zone, and the ranking's better
+/// half.
 const CANDIDATES_MAX: usize = 32;
-/// Number of targets in an answer, and thus of the nodes that one node calls.
+/// Number of targets in a response, which is also how many nodes one node calls.
 pub const TARGETS_MAX: usize = 8;
 
-/// The latest report of each node. Times count from an origin that the caller chooses.
+/// The latest report from each node. Times count from an origin that the caller chooses.
 #[derive(Debug, Default)]
 pub struct PoolCoordinator {
     reports: BTreeMap<u64, SpaceReport>,
-    /// The shares of each node in the quotas of namespaces.
+    /// Each node's namespace quota shares.
     shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
     /// The bytes of each namespace in all `reports`. The sums are wide enough for any reports, so that each report can be
     /// subtracted again.
@@ -52,9 +53,8 @@ struct SpaceReport {
 }
 
 impl PoolCoordinator {
-    /// Records a node's report of its space. The response has the nodes to which the reporting node may move blocks,
-    /// its share in the quota of each namespace, and what the other nodes store. `quotas` are the namespaces that have a
-    /// quota.
+    /// Records a node's space report. The response contains the nodes to which the reporting node may move blocks, its quota
+    /// share for each namespace, and what the other nodes store. `quotas` are the namespaces that have a quota.
     pub fn report(
         &mut self,
         request: v1::ReportSpaceRequest,
@@ -78,7 +78,7 @@ impl PoolCoordinator {
             self.rank_nodes();
             self.computed_at = now;
         } else if previous_report.is_none() {
-            // A new node becomes a target at once.
+            // A new node becomes a target immediately.
             self.rank_nodes();
         }
 
@@ -125,9 +125,8 @@ impl PoolCoordinator {
         list
     }
 
-    /// Whether the ranking of the nodes and their shares of quotas have to be computed again. In a small cluster that
-    /// happens for every report. A larger cluster reuses them for a time that grows with its size, because the
-    /// computation visits all nodes.
+    /// Whether the node ranking and quota shares must be recomputed. In a small cluster that happens for every report. A
+    /// larger cluster reuses them for a time that grows with its size, because the computation visits all nodes.
     fn is_view_outdated(&self, now: Duration) -> bool {
         let further_nodes = self.reports.len().saturating_sub(SMALL_CLUSTER_NODES);
         let age_max = VIEW_AGE_PER_NODE * further_nodes as u32;
@@ -222,13 +221,13 @@ impl PoolCoordinator {
         nodes
     }
 
-    /// Returns the nodes among which the caller's targets are drawn. The list starts with the best usable nodes of the
-    /// ranking. In a large cluster, samples of the ranking's better half follow, first from the caller's zone and then
-    /// from all zones.
+    /// Returns the nodes from which the caller's targets are drawn. The list starts with the best usable nodes in the
+    /// ranking. In a large cluster, samples from the ranking's better half follow, first from the caller's zone and then from
+    /// all zones.
     fn candidates(&self, caller: &TargetRequest<'_>) -> Vec<&NodeSpace> {
         let other_node_count = self.ranking.len().saturating_sub(1);
         let better_half = &self.ranking[..other_node_count / 2];
-        // A small cluster needs more than its better half to fill an answer.
+        // A small cluster needs more than its better half to fill a response.
         let best_count = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
         let usable_nodes = self.ranking.iter().filter_map(|id| self.usable_target(*id, caller));
         let mut candidates: Vec<&NodeSpace> = usable_nodes.take(best_count).collect();

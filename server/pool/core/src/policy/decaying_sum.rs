@@ -1,8 +1,8 @@
-//! A sum of recent values.
+//! An exponentially decaying sum.
 
 use std::time::Duration;
 
-/// A sum whose terms lose half of their weight in each half-life. Times count from an origin that the caller chooses.
+/// A sum whose terms lose half their weight in each half-life. Times count from an origin that the caller chooses.
 #[derive(Clone, Copy, Debug)]
 pub struct DecayingSum {
     half_life: Duration,
@@ -23,7 +23,7 @@ impl DecayingSum {
         self.updated_at = self.updated_at.max(now);
     }
 
-    /// The sum at a time.
+    /// Returns the sum at `now`.
     pub fn value(&self, now: Duration) -> f64 {
         let elapsed = now.saturating_sub(self.updated_at);
         self.sum * remaining_weight(elapsed, self.half_life)

@@ -1,7 +1,8 @@
-//! The decisions of one node: how much space it keeps free, and where its blocks and puts go when it lacks space.
+//! One node's pool policy: how much space it keeps free, and where its blocks and puts go when it is low on space.
 //!
 //! *Invariant*: a node moves no more bytes than were put on it. Blocks therefore cannot move in circles, and a cluster
-//! without puts moves nothing. With a cold node, received blocks count too: the older blocks that they displace end there.
+//! without puts moves nothing. With a cold node, received blocks count too, because the older blocks that they displace end
+//! up on the cold node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,33 +21,33 @@ pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a node without a further report is no longer a target. It spans many reports, so that a few lost
 /// ones do not remove the node.
 pub(crate) const REPORT_LIFETIME: Duration = REPORT_INTERVAL.saturating_mul(10);
-/// The *headroom* is the space that a node keeps free for the puts of its own clients. It is at most 1/N of the
-/// capacity, where N is this value.
+/// The *headroom* is the space that a node keeps free for its local clients' puts. It is at most 1/N of the capacity, where N
+/// is this value.
 const HEADROOM_DIVISOR: u64 = 32;
-/// Limit of that headroom: the blocks of a prompt of 128,000 tokens of a large model.
+/// Maximum headroom: enough for a 128,000-token prompt on a large model.
 const HEADROOM_BYTES_MAX: u64 = 64 << 30;
-/// During a burst of puts, the headroom may grow to 1/N of the capacity, where N is this value.
+/// During a put burst, the headroom may grow to 1/N of the capacity, where N is this value.
 const BURST_HEADROOM_DIVISOR: u64 = 4;
-/// Limit of the bytes that a node may move because of earlier puts.
+/// Maximum bytes that earlier puts entitle a node to move.
 const MOVABLE_BYTES_MAX: u64 = 4 * HEADROOM_BYTES_MAX;
-/// Half-life of the recent puts. The headroom is no larger than those, so a node without writers soon offers all of its
+/// Half-life of the recent put total. The headroom never exceeds that total, so a node without writers soon offers all its
 /// space.
 const PUT_HALF_LIFE: Duration = Duration::from_secs(30);
 /// Half-life of the sum that estimates how many bytes are put while one short move is in flight.
 const BURST_HALF_LIFE: Duration = Duration::from_millis(350);
-/// Half-life of the puts from which the turnover of a node follows. It covers many sessions, whose bursts even out.
+/// Half-life of the put total that determines a node's turnover. It covers many sessions, whose bursts even out.
 const TURNOVER_HALF_LIFE: Duration = Duration::from_secs(3_600);
 /// A node is busier than another if its turnover is higher by this factor.
 const BUSIER_FACTOR: f64 = 1.5;
-/// Unless a node is busier than its target, the age of its blocks counts this many times. The ages of equally busy nodes
-/// fluctuate around each other, and a move would soon be followed by one in the other direction.
+/// The factor applied to a node's block ages unless the node is busier than its target. Ages on equally busy nodes fluctuate
+/// around each other, so without this factor a move would soon be followed by a move in the other direction.
 const EQUAL_LOAD_AGE_FACTOR: u64 = 5;
 /// A put may displace up to 1/N of a target whose next victim is less valuable, where N is this value.
 const DISPLACED_DIVISOR: u64 = 4;
-/// Number of clients whose simultaneous puts fit without a reservation: several for each GPU of a host.
+/// Number of clients whose concurrent puts fit without a reservation: several per GPU on a host.
 const UNANNOUNCED_PUTS: u64 = 32;
 
-/// The space in the last tier of a node: its disks, or its memory if it has none.
+/// The space in a node's last tier: its disks, or its memory if it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TierSpace {
     /// Its size.
@@ -55,7 +56,7 @@ pub struct TierSpace {
     pub free_bytes: u64,
 }
 
-/// The state of one node in the pool. Times count from its start.
+/// One node's pool state. Times count from the node's startup.
 #[derive(Debug)]
 pub struct PoolMember {
     zone: String,
@@ -77,15 +78,15 @@ pub struct PoolMember {
     targets: Vec<NodeSpace>,
     /// When `targets` were last replaced.
     targets_set_at: Duration,
-    /// The bytes of puts that were assigned to each target since the coordinator's last answer. Each namespace has its
-    /// own count, because a client announces a put in a lookup and need not send it. One namespace could otherwise use
-    /// up the targets of the others (INV-TENANT).
+    /// The put bytes assigned to each target since the coordinator's last response. Each namespace has its own count, because
+    /// a client announces a put in a lookup and need not send it. One namespace could otherwise use up other namespaces'
+    /// targets (INV-TENANT).
     overflow_bytes: BTreeMap<(NamespaceId, u64), u64>,
     reservations: PutReservations,
 }
 
 impl PoolMember {
-    /// A node in `zone` that knows no others yet.
+    /// Creates a member in `zone` that does not know any other nodes yet.
     pub fn new(zone: String, has_drives: bool) -> Self {
         Self {
             zone,
@@ -103,13 +104,13 @@ impl PoolMember {
         }
     }
 
-    /// The zone of this node.
+    /// This node's zone.
     pub fn zone(&self) -> &str {
         &self.zone
     }
 
-    /// Records `bytes` of new blocks of clients and of new replicas. Blocks that other nodes have moved here do not
-    /// count. `now` is the time since the start of this node.
+    /// Records `bytes` of new client blocks and new replicas. Blocks that other nodes have moved here do not count. `now` is
+    /// the time since this node started.
     pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
         self.reservations.release(bytes, now);
         self.recent_put_bytes.add(bytes, now);
@@ -136,8 +137,8 @@ impl PoolMember {
         }
     }
 
-    /// Records that a block of `bytes` is about to be moved to the target `node_id`. The bytes are subtracted from what
-    /// this node may still move, and from the target's free space until the coordinator's next answer.
+    /// Records that a block of `bytes` is about to be moved to the target `node_id`. The bytes are subtracted from what this
+    /// node may still move, and from the target's free space until the coordinator's next response.
     pub fn record_move(&mut self, node_id: u64, bytes: u64) {
         self.movable_bytes = self.movable_bytes.saturating_sub(bytes);
         if let Some(target) = self.targets.iter_mut().find(|target| target.node_id == node_id) {
@@ -145,22 +146,22 @@ impl PoolMember {
         }
     }
 
-    /// Gives back the allowance for `bytes` that [`PoolMember::record_move`] has counted for a block that was not sent,
-    /// so that other blocks may move in its place.
+    /// Refunds the `bytes` that [`PoolMember::record_move`] charged for a block that was not sent, so that other blocks may
+    /// move in its place.
     pub fn cancel_move(&mut self, bytes: u64) {
         self.movable_bytes += bytes;
     }
 
-    /// The nodes that the coordinator has named last.
+    /// The targets that the coordinator last assigned.
     pub fn targets(&self) -> &[NodeSpace] {
         &self.targets
     }
 
-    /// Replaces the targets with the answer of the coordinator. An empty list, which also stands for a missing answer,
-    /// takes effect only once the previous targets are older than `REPORT_LIFETIME`.
+    /// Replaces the targets with those in the coordinator's response. An empty list, which also stands for a missing
+    /// response, takes effect only once the previous targets are older than `REPORT_LIFETIME`.
     pub fn set_targets(&mut self, targets: Vec<NodeSpace>, now: Duration) {
-        // During an election no coordinator answers, and the new one knows no other node at first. Without targets, a
-        // full node would evict blocks for each put although the others have space.
+        // During an election no coordinator responds, and the new coordinator initially knows no other nodes. Without
+        // targets, a full node would evict blocks for each put although the others have space.
         if targets.is_empty() && now.saturating_sub(self.targets_set_at) < REPORT_LIFETIME {
             return;
         }
@@ -169,24 +170,23 @@ impl PoolMember {
         self.overflow_bytes.clear();
     }
 
-    /// Drops a target until the next answer of the coordinator, because it has refused a block or has failed.
+    /// Drops a target that has refused a block or failed, until the coordinator's next response.
     pub fn drop_target(&mut self, node_id: u64) {
         self.targets.retain(|target| target.node_id != node_id);
     }
 
-    /// Returns the free space that other nodes may fill with their blocks. It excludes twice the headroom, which is the
-    /// space that this node keeps free for its own clients, so that received blocks do not force this node to move
-    /// blocks itself.
+    /// Returns the free space that other nodes may fill with their blocks. It excludes twice the headroom, which is the space
+    /// that this node keeps free for its local clients, so that received blocks do not force this node to move blocks itself.
     pub fn offered_bytes(&self, space: TierSpace, now: Duration) -> u64 {
         space.free_bytes.saturating_sub(2 * self.headroom_bytes(space, now))
     }
 
-    /// Records for how long the oldest block of this node without a raised priority has been unused.
+    /// Records the idle time of this node's oldest block without a raised priority.
     pub fn set_eviction_age(&mut self, age: Duration) {
         self.eviction_age_ms = age.as_millis() as u64;
     }
 
-    /// Returns the part of this node's report that follows from its puts and its `space`.
+    /// Returns the part of this node's report that is derived from its puts and its `space`.
     pub fn describe(&self, space: TierSpace, now: Duration) -> NodeSpace {
         NodeSpace {
             zone: self.zone.clone(),
@@ -208,8 +208,8 @@ impl PoolMember {
     pub fn bytes_to_move(&self, space: TierSpace, now: Duration) -> u64 {
         let mut headroom_bytes = self.headroom_bytes(space, now);
 
-        // On a small node, a burst of puts can fill the usual headroom before a move has ended. The headroom grows for
-        // the burst if a less busy node has free space, because the additional moves then cause no evictions.
+        // On a small node, a put burst can fill the usual headroom before a move completes. The headroom grows for the burst
+        // if a less busy node has free space, because the additional moves then cause no evictions.
         let has_idle_target =
             self.warm_targets().any(|target| has_free_space(target) && self.is_busier_than(target));
         if has_idle_target && !self.has_drives {
@@ -229,7 +229,7 @@ impl PoolMember {
         missing_bytes.min(self.movable_bytes)
     }
 
-    /// Returns the best target that can take a block with this rank, among those for which `is_allowed` is true.
+    /// Returns the best target that can take a block with this eviction rank, among those for which `is_allowed` is true.
     pub fn target_for(
         &self,
         rank: &BlockRank,
@@ -240,14 +240,14 @@ impl PoolMember {
         usable.min_by_key(|target| target_order(target, &self.zone))
     }
 
-    /// Keeps space for a put of `payload_bytes` that a client has announced, so that simultaneous puts do not count on
-    /// the same free space.
+    /// Reserves space for a put of `payload_bytes` that a client has announced, so that concurrent puts do not count on the
+    /// same free space.
     pub fn reserve(&mut self, namespace: NamespaceId, payload_bytes: u64, now: Duration) {
         self.reservations.add(namespace, payload_bytes, now);
     }
 
-    /// Returns how many bytes one client may put on this node without announcing them. `lowest` is the rank of the block
-    /// that this node evicts next.
+    /// Returns how many bytes one client may put on this node without announcing them. `lowest` is the eviction rank of this
+    /// node's next victim.
     pub fn unannounced_put_bytes(
         &self,
         namespace: NamespaceId,
@@ -262,7 +262,7 @@ impl PoolMember {
         if has_free_space(&local) {
             return local.free_bytes / UNANNOUNCED_PUTS;
         }
-        // Any of the targets may have the chain of the client's next put.
+        // Any target may hold the chain for the client's next put.
         let may_leave = self.warm_targets().any(|target| {
             let context = PutContext { request: None, chain_node_id: Some(target.node_id) };
             !better_nodes(&local, std::iter::once(target), context).is_empty()
@@ -270,8 +270,8 @@ impl PoolMember {
         if may_leave { 0 } else { u64::MAX }
     }
 
-    /// Chooses the node for a whole put of `put_bytes` on a node with drives. Returns that node with the bytes, followed
-    /// by other good ones with zero bytes in case it fails, or an empty list if the put stays here.
+    /// Chooses the node for a whole put of `put_bytes` on a node with drives. Returns that node with the bytes, followed by
+    /// other suitable nodes with zero bytes as fallbacks. Returns an empty list if the put stays local.
     pub fn place_put(
         &mut self,
         namespace: NamespaceId,
@@ -293,8 +293,8 @@ impl PoolMember {
         parts
     }
 
-    /// Returns how many bytes of a put this node takes itself, before the rest overflows to other nodes. `lowest` is
-    /// the rank of the block that this node evicts next.
+    /// Returns how many put bytes this node takes itself, before the rest overflows to other nodes. `lowest` is the eviction
+    /// rank of this node's next victim.
     fn put_space_bytes(
         &self,
         namespace: NamespaceId,
@@ -307,7 +307,7 @@ impl PoolMember {
             // No target has free space or less valuable blocks, so this node takes the whole put and evicts for it.
             return u64::MAX;
         }
-        // A quarter of the headroom stays free for puts without a reservation, and for the padding of records.
+        // A quarter of the headroom stays free for puts without a reservation, and for record padding.
         self.unreserved(namespace, space).free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4)
     }
 
@@ -318,12 +318,12 @@ impl PoolMember {
         TierSpace { free_bytes: space.free_bytes.saturating_sub(reserved_bytes), ..space }
     }
 
-    /// Divides the part of a put of `put_bytes` that would cause evictions on this node among other nodes. Returns
-    /// these nodes with their bytes, the best first, or an empty list if this node takes the whole put. Nodes that are
-    /// not needed follow with zero bytes, in case another one fails.
+    /// For a put of `put_bytes`, divides the part that would cause local evictions among other nodes. Returns these nodes
+    /// with their bytes, best first, or an empty list if this node takes the whole put. Nodes that are not needed follow with
+    /// zero bytes, in case another one fails.
     ///
-    /// `lowest` is the rank of the block that this node evicts next. The assigned bytes count against each node's free
-    /// space until the coordinator's next answer.
+    /// `lowest` is the eviction rank of this node's next victim. The assigned bytes count against each node's free space
+    /// until the coordinator's next response.
     pub fn overflow(
         &mut self,
         namespace: NamespaceId,
@@ -362,8 +362,8 @@ impl PoolMember {
     fn record_overflow(&mut self, namespace: NamespaceId, node_id: u64, bytes: u64, now: Duration) {
         let assigned_bytes = self.overflow_bytes.entry((namespace, node_id)).or_default();
         *assigned_bytes = assigned_bytes.saturating_add(bytes);
-        // The bytes count as puts of this node too, although the target stores them. Nodes compare their puts to find
-        // the busier one, and the overflow would end if it made the target appear as busy as this node.
+        // The bytes count as this node's puts too, although the target stores them. Nodes compare their puts to find the
+        // busier one, and the overflow would stop if it made the target appear as busy as this node.
         self.long_term_put_bytes.add(bytes, now);
     }
 
@@ -386,11 +386,11 @@ impl PoolMember {
         targets
     }
 
-    /// Estimates how many bytes of blocks with this rank a target can take.
+    /// Estimates how many bytes a target can take for blocks with this eviction rank.
     ///
-    /// A target with free space offers only that space, because other nodes may have free space too. A full target
-    /// offers a part of its capacity if its next victim is clearly less valuable than the blocks. Its later victims are
-    /// unknown, and are assumed to be similar.
+    /// A target with free space offers only that space, because other nodes may have free space too. A full target offers
+    /// part of its capacity if its next victim is clearly less valuable than the blocks. Its later victims are unknown, and
+    /// are assumed to be similar.
     pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
         if target.is_write_limited {
             return 0;
@@ -407,7 +407,7 @@ impl PoolMember {
         if is_clearly_below(victim, &aged_rank) { target.capacity_bytes / DISPLACED_DIVISOR } else { 0 }
     }
 
-    /// The targets that may get new blocks, which are all but the cold ones.
+    /// The targets that may receive new blocks: all except cold nodes.
     pub fn warm_targets(&self) -> impl Iterator<Item = &NodeSpace> {
         self.targets.iter().filter(|target| !target.is_cold)
     }
@@ -426,8 +426,8 @@ impl PoolMember {
     }
 }
 
-/// Whether a node would take a replica with this rank, according to its last report. A full node refuses a replica that
-/// is less valuable than the block that it would have to evict.
+/// Whether a node would take a replica with this eviction rank, according to its last report. A full node refuses a replica
+/// that is less valuable than the block that it would have to evict.
 pub fn would_accept(node: &NodeSpace, rank: &BlockRank) -> bool {
     if has_free_space(node) {
         return true;

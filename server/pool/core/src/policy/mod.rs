@@ -1,22 +1,21 @@
-//! The decisions that make one cache of the stores of all nodes: which blocks move where, and how the limits of
-//! namespaces are divided.
+//! The policy that combines all nodes' stores into one cache: which blocks move where, and how namespace limits are divided.
 //!
 //! ```text
 //!             report: free space, lowest rank         ┌─────────────────┐
-//!        ┌───────────────────────────────────────────►│ PoolCoordinator │ on the leader of the control group
-//!        │    answer: a few targets, shares of quotas └─────────────────┘
+//!        ┌───────────────────────────────────────────►│ PoolCoordinator │ on the control group leader
+//!        │    response: a few targets, quota shares   └─────────────────┘
 //! ┌──────┴─────┐       copy with the rank             ┌────────────┐
 //! │ PoolMember │─────────────────────────────────────►│ PoolMember │ is_outranked
 //! └────────────┘       may_release                    └────────────┘
 //! ```
 //!
-//! A put lands on the writer's local node while that has space. A full node with drives directs puts to nodes that evict
+//! A put lands on the writer's local node while that node has space. A full node with drives directs puts to nodes that evict
 //! later, so that each block is written once, and moves blocks only to a cold node. A node with only memory keeps some space
 //! free by moving the blocks that it would evict next to a node with free space or with clearly less valuable blocks. A put
 //! that does not fit meanwhile overflows to such a node. Each node reports to one coordinator and calls a few targets,
-//! whatever the size of the cluster.
+//! regardless of cluster size.
 //!
-//! This module does no I/O, and time is an argument, so simulations run the code of the nodes. The rest of the crate
+//! This module does no I/O, and time is an argument, so simulations run the same code as real nodes. The rest of the crate
 //! connects it to the store and the network.
 //!
 //! *Source*: Feeley et al., *Implementing Global Memory Management in a Workstation Cluster*, SOSP 1995, for the moves to

@@ -1,8 +1,9 @@
-//! The choice of a node for the puts of a node with drives, which does not move blocks to its peers afterwards.
+//! Put placement for a node with drives, which does not move blocks to its peers afterwards.
 //!
 //! The nodes act as one LRU cache if they evict at the same age. A put therefore goes to a node that evicts later than the
-//! local one, which lowers the age there and raises it here. The ages of equally busy nodes fluctuate around each other, so
-//! their puts stay local unless the ages differ much. The busier the local node is, the smaller the difference may be.
+//! local node, which lowers the eviction age on the target and raises it locally. Ages on equally busy nodes fluctuate around
+//! each other, so their puts stay local unless the ages differ widely. The busier the local node is, the smaller the required
+//! difference.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -18,7 +19,7 @@ const AGE_DIFFERENCE_MS_MIN: u64 = 500;
 /// Free space that is assumed to be gaps between records: 1/64 of the capacity, and at most this much.
 const GAP_BYTES_MAX: u64 = 1 << 30;
 
-/// What is known about the request to which a put belongs.
+/// Information about the request that a put belongs to.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PutContext {
     /// The id of the request. All its puts choose the same node among equally good ones.

@@ -1,4 +1,4 @@
-//! Comparison of blocks on different nodes.
+//! Eviction rank comparison between blocks on different nodes.
 
 use std::cmp::Reverse;
 
@@ -39,7 +39,7 @@ pub(crate) struct EvictionOrder {
     idle_ms: Reverse<u64>,
 }
 
-/// The parts of a rank that take precedence over any age. A block of a lower class is evicted first.
+/// The eviction rank fields that take precedence over age. A block in a lower class is evicted first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct EvictionClass {
     is_protected: bool,

@@ -1,4 +1,4 @@
-//! The rule by which a node gives up its copy of a block without evicting the block from the cluster.
+//! The rule by which a node releases its copy of a block without evicting the block from the cluster.
 
 use hearth_proto::NodeId;
 
@@ -28,7 +28,7 @@ pub struct OtherCopy {
     pub is_cold: bool,
 }
 
-/// The target of a move, which has acknowledged a copy that it did not have before.
+/// A move target that has acknowledged a copy that it did not have before.
 #[derive(Clone, Copy, Debug)]
 pub struct Successor {
     /// The target.

@@ -1,11 +1,11 @@
-//! The space that a node has promised to puts whose blocks have not arrived yet.
+//! Put reservations: the space that a node has promised to puts whose blocks have not arrived yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_proto::NamespaceId;
 
-/// Seconds after which a put that has not arrived loses its space, because its client may have ended.
+/// Seconds after which a put that has not arrived loses its space, because its client may have exited.
 const LIFETIME_SECONDS: u64 = 5;
 
 /// The reserved payload bytes, by the second of their reservation and their namespace.
@@ -20,7 +20,7 @@ impl PutReservations {
         *reserved = reserved.saturating_add(bytes);
     }
 
-    /// Ends the reservations for `arrived_bytes`, and those that have expired.
+    /// Releases the reservations for `arrived_bytes`, and those that have expired.
     pub(super) fn release(&mut self, mut arrived_bytes: u64, now: Duration) {
         // The newest go first. Otherwise the bytes of an abandoned put would pass on to later puts, and never expire.
         for reserved in self.bytes.values_mut().rev() {

@@ -1,17 +1,17 @@
-//! SHARDS: the hit rate of an LRU cache at every capacity, estimated from a sample of the keys.
+//! SHARDS: the hit rate of an LRU cache at every capacity, estimated from sampled keys.
 //!
-//! A block is in the sample if the hash of its key is below a threshold. The sampled blocks form an LRU stack. The depth
-//! at which a lookup finds its block, divided by the sampling rate, is the smallest capacity with which the lookup hits.
-//! The caller hashes the keys and decides when old lookups fade.
+//! A block is in the sample if its key hash is below a threshold. The sampled blocks form an LRU stack. The depth at which a
+//! lookup finds its block, divided by the sampling rate, is the smallest capacity with which the lookup hits. The caller
+//! hashes the keys and decides when old lookups decay.
 //!
 //! *Source*: Waldspurger et al., *Efficient MRC Construction with SHARDS*, FAST 2015: the fixed-size variant, with the
-//! adjustment for the true number of references (SHARDS_adj).
+//! adjustment for the true reference count (SHARDS_adj).
 
 use std::collections::BTreeMap;
 
 /// The threshold at the start, which samples one key in 64. A higher rate would cost CPU time in every lookup.
 pub(crate) const THRESHOLD_MAX: u64 = u64::MAX / 64;
-/// Largest number of sampled blocks (INV-BOUND). The paper finds errors of less than a point with this number.
+/// Maximum number of sampled blocks (INV-BOUND). The paper finds errors below one percentage point at this sample size.
 const BLOCKS_MAX: usize = 8_192;
 /// Each use of a block takes the next position. The spare positions determine how often the blocks are renumbered.
 const POSITION_COUNT: usize = 2 * BLOCKS_MAX;
@@ -20,7 +20,7 @@ const BUCKETS_PER_DOUBLING: usize = 32;
 /// The histogram covers all depths that fit into 64 bits.
 const BUCKET_COUNT: usize = 64 * BUCKETS_PER_DOUBLING + 1;
 
-/// A sample of the blocks in the order of their last use, and the depths at which lookups have found them.
+/// The sampled blocks in last-use order, and the depths at which lookups found them.
 #[derive(Debug)]
 pub(crate) struct Shards {
     threshold: u64,
@@ -31,11 +31,11 @@ pub(crate) struct Shards {
     /// The size of the block at each position.
     sizes: FenwickTree,
     next_position: usize,
-    /// The estimated number of lookups in each bucket of depths.
+    /// The estimated lookup count in each depth bucket.
     histogram: Vec<f64>,
     /// The estimated number of lookups that miss at every capacity.
     cold_misses: f64,
-    /// The true number of lookups, including those of blocks outside the sample.
+    /// The true lookup count, including lookups for blocks outside the sample.
     lookups: f64,
 }
 
@@ -81,12 +81,12 @@ impl Shards {
         self.scale(self.sizes.sum_before(POSITION_COUNT))
     }
 
-    /// Counts lookups of any blocks. Those of sampled blocks also need [`Self::record_lookup`].
+    /// Counts lookups for any blocks, sampled or not. Lookups for sampled blocks also need [`Self::record_lookup`].
     pub(crate) fn count_lookups(&mut self, count: u64) {
         self.lookups += count as f64;
     }
 
-    /// Records the lookup of a block, unless it is outside the sample. `is_stored` is the answer of the real cache.
+    /// Records a block lookup, unless the block is outside the sample. `is_stored` is the real cache's result.
     pub(crate) fn record_lookup(&mut self, hash: u64, is_stored: bool) {
         if hash >= self.threshold {
             return;
@@ -140,13 +140,14 @@ impl Shards {
         self.lookups *= factor;
     }
 
-    /// Returns the share of the lookups that hit in a cache of `capacity_bytes`, from 0 to 1. It is 0 without lookups.
+    /// Returns the fraction of lookups, from 0 to 1, that would hit in a cache with `capacity_bytes`. Returns 0 if there were
+    /// no lookups.
     pub(crate) fn hit_rate(&self, capacity_bytes: u64) -> f64 {
         if self.lookups == 0.0 {
             return 0.0;
         }
-        // Only the misses are estimated. A few blocks, such as those of a system prompt, have a large part of the hits,
-        // so an estimate of the hits would depend on whether these blocks are in the sample.
+        // Only the misses are estimated. A few blocks, such as a system prompt's, account for many hits, so a hit estimate
+        // would depend on whether these blocks are in the sample.
         let deeper_lookups: f64 = self.histogram[bucket_of(capacity_bytes) + 1..].iter().sum();
         let miss_rate = (self.cold_misses + deeper_lookups) / self.lookups;
         (1.0 - miss_rate).max(0.0)
@@ -211,7 +212,7 @@ fn bucket_of(depth_bytes: u64) -> usize {
     (doublings * BUCKETS_PER_DOUBLING as f64) as usize
 }
 
-/// A number at each of [`POSITION_COUNT`] positions. A change and the sum of a prefix both take logarithmic time.
+/// A number at each of [`POSITION_COUNT`] positions. Updates and prefix sums both take logarithmic time.
 ///
 /// *Source*: Fenwick, *A New Data Structure for Cumulative Frequency Tables*, 1994.
 #[derive(Debug)]

@@ -1,27 +1,27 @@
-//! The division of a namespace's quota among the nodes, by what each of them stores.
+//! Divides a namespace's quota among the nodes, according to what each node stores.
 //!
-//! Each node may use all of the quota that the others do not use. Several nodes can therefore exceed it together until
-//! their next reports. The nodes with the least valuable blocks of the namespace then evict the excess.
+//! Each node may use all the quota that the other nodes do not use. Several nodes can therefore exceed the quota together
+//! until their next reports. The nodes with the namespace's least valuable blocks then evict the excess.
 //!
-//! An eviction cannot be undone, and the reports are taken at different times. Bytes therefore do not count as excess if a
-//! node has been asked to evict them since its report, or if both ends of a move may have reported them.
+//! An eviction cannot be undone, and reports are taken at different times. Bytes therefore do not count as excess if a node
+//! has been asked to evict them since its report, or if both a move's source and its target may have reported them.
 
 use hearth_proto::v1::{NamespaceShare, NamespaceSpace, NamespaceSpec};
 
 use crate::policy::rank::eviction_order;
 
 /// In a cluster, 1/N of a quota is kept unused, where N is this value. New blocks on any node take that space, so they
-/// replace the oldest blocks of the whole cluster and not those of their own node.
+/// replace the oldest blocks in the whole cluster rather than those on the local node.
 const UNUSED_DIVISOR: u64 = 32;
-/// A node gives up 1/N of its blocks before the next node is asked, where N is this value, because only the first victim
-/// of each node is known.
+/// A node evicts 1/N of its blocks before the next node is asked, where N is this value, because only each node's first
+/// victim is known.
 const STEP_DIVISOR: u64 = 4;
 
 /// What the coordinator knows about one namespace on one node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NamespaceUsage {
     reported: NamespaceSpace,
-    /// The part of the reported bytes that the node evicts because of the answer to that report.
+    /// The reported bytes that the node evicts because of the response to that report.
     evicted_bytes: u64,
 }
 
@@ -54,10 +54,10 @@ impl NamespaceUsage {
     }
 }
 
-/// Divides the quota of a namespace among the nodes, and returns the share of each node with its id. `nodes` has what
-/// each node stores of the namespace.
+/// Divides a namespace's quota among the nodes, and returns each node's id and share. `nodes` holds each node's usage for the
+/// namespace.
 ///
-/// A node that has to evict gets a share below its usage. Every other node gets its usage plus all of the free quota.
+/// A node that has to evict gets a share below its usage. Every other node gets its usage plus all the free quota.
 pub(crate) fn divide_quota(
     spec: &NamespaceSpec,
     mut nodes: Vec<(u64, NamespaceUsage)>,
@@ -77,7 +77,7 @@ pub(crate) fn divide_quota(
     nodes.sort_by_cached_key(|(_, usage)| usage.reported.lowest.as_ref().map(eviction_order));
     let mut shares = Vec::with_capacity(nodes.len());
     for (id, usage) in nodes {
-        // The step follows from the reports alone, so that it does not depend on which nodes were answered first.
+        // The step is derived from the reports alone, so that it does not depend on which nodes received a response first.
         let step_bytes =
             eviction_step_bytes(usage.settled_bytes(), total_settled_bytes, reported_excess_bytes);
         let bytes_to_evict = step_bytes.saturating_sub(usage.evicted_bytes).min(unassigned_excess_bytes);
@@ -96,7 +96,7 @@ pub(crate) fn divide_quota(
     shares
 }
 
-/// Adds up one figure of all nodes.
+/// Sums one usage field across all nodes.
 fn total(nodes: &[(u64, NamespaceUsage)], bytes_of: fn(&NamespaceUsage) -> u64) -> u64 {
     nodes.iter().map(|(_, usage)| bytes_of(usage)).fold(0, u64::saturating_add)
 }

@@ -1,16 +1,16 @@
-//! The figures of the whole cache, for operators.
+//! Cache-wide statistics for operators.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_proto::v1::PoolStatus;
 use serde::Serialize;
 
-/// The sum of the statuses of nodes. Recent figures cover about the last five minutes.
+/// The aggregated node statuses. Recent statistics cover about the last five minutes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct PoolSummary {
-    /// Number of nodes that the figures include.
+    /// Number of nodes included in the summary.
     pub nodes: usize,
-    /// Size of the last tiers: of the disks, and of the memory of nodes without disks.
+    /// Total last-tier size: disk capacity, or memory for nodes without disks.
     pub capacity_bytes: u64,
     /// The used part of it, replicas included.
     pub used_bytes: u64,
@@ -26,14 +26,14 @@ pub struct PoolSummary {
     pub moved_bytes: u64,
     /// Blocks that they have evicted although another node could have stored them.
     pub avoidable_evictions: u64,
-    /// Bytes of the additional copies of popular blocks.
+    /// Bytes in additional popular-block copies.
     pub popular_copy_bytes: u64,
     /// Nodes that clients find much slower than the others.
     pub slow_node_ids: BTreeSet<u64>,
 }
 
 impl PoolSummary {
-    /// Adds up the statuses of nodes.
+    /// Aggregates node statuses.
     pub fn of<'a>(statuses: impl IntoIterator<Item = &'a PoolStatus>) -> Self {
         let mut summary = Self::default();
         let mut recent_evictions = 0.0;
@@ -55,7 +55,7 @@ impl PoolSummary {
             recent_evicted_idle_ms += status.recent_evicted_idle_ms;
         }
 
-        // The recent figures decay. Below half a block, they describe a time that is long past.
+        // The recent statistics decay. Below half a block, they describe a time that is long past.
         if recent_evictions >= 0.5 {
             summary.eviction_age_s = Some(recent_evicted_idle_ms / 1e3 / recent_evictions);
         }

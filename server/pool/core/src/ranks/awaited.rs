@@ -1,7 +1,7 @@
 //! Retentions for blocks that are not stored yet.
 //!
-//! A retention stays here until its block appears on some node, or until it ends. The table never drops one for space: it
-//! refuses further ones, so that the client knows.
+//! A retention stays here until its block appears on some node, or until the retention expires. A full table never drops a
+//! retention: it rejects new ones, so that the client sees the failure.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, Priority, Retention};
 use tokio::time::Instant;
 
-/// Number of awaited blocks, of about 100 bytes each: those of 500 prompts with 128,000 tokens and eight parts.
+/// Maximum awaited blocks, at about 100 bytes each. This covers 500 prompts with 128,000 tokens and eight parts.
 const AWAITED_MAX: usize = 1 << 21;
 /// Longest wait for a block, whatever the duration of its retention. No engine takes longer to store a prompt.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
@@ -38,9 +38,9 @@ struct AwaitedRetention {
 }
 
 impl AwaitedRetentions {
-    /// Stores the retention for a block that has not appeared yet. It replaces an earlier retention, unless that has the
-    /// same priority and ends later. Returns false, and stores nothing, if the namespace has used up its share of the
-    /// table.
+    /// Stores the retention for a block that has not appeared yet. It replaces an earlier retention, unless the earlier one
+    /// has the same priority and expires later. Returns false, and stores nothing, if the namespace has used up its share of
+    /// the table.
     pub(super) fn insert(&mut self, id: BlockId, retention: Retention, now: Instant) -> bool {
         let by_key = &mut self.namespaces.entry(id.namespace).or_default().by_key;
         if let Some(earlier) = by_key.get_mut(&id.key) {
@@ -62,8 +62,8 @@ impl AwaitedRetentions {
         true
     }
 
-    /// Returns the retention that waits for a block, with the rest of its duration; `None` if there is none or it has
-    /// ended.
+    /// Returns the retention that is waiting for a block, with its remaining duration, or `None` if there is none or it has
+    /// expired.
     pub(super) fn find(&self, id: &BlockId, now: Instant) -> Option<Retention> {
         self.namespaces.get(&id.namespace)?.by_key.get(&id.key)?.remaining(now)
     }
@@ -84,8 +84,8 @@ impl AwaitedRetentions {
     }
 
     /// Returns up to `count_max` awaited blocks that the caller should look up in the directory. Successive calls cycle
-    /// through all awaited blocks, and remove the retentions that have ended. Each namespace gets an equal share of the
-    /// batch (INV-TENANT).
+    /// through all awaited blocks, and remove expired retentions. Each namespace gets an equal share of the batch
+    /// (INV-TENANT).
     pub(super) fn next_batch(&mut self, count_max: usize, now: Instant) -> Vec<BlockId> {
         let waiting_count = self.namespaces.values().filter(|awaited| !awaited.by_key.is_empty()).count();
         let share = count_max / waiting_count.max(1);
@@ -104,7 +104,7 @@ impl AwaitedRetentions {
 }
 
 impl AwaitedOfNamespace {
-    /// Returns the keys after the cursor, and advances it. After the last key, the next call begins with the first one.
+    /// Returns the keys after the cursor, and advances it. After the last key, the next call wraps around to the first key.
     fn next_keys(&mut self, count_max: usize) -> Vec<BlockKey> {
         let start = self.cursor.map_or(Bound::Unbounded, Bound::Excluded);
         let following = self.by_key.range((start, Bound::Unbounded));
@@ -115,8 +115,8 @@ impl AwaitedOfNamespace {
 }
 
 impl AwaitedRetention {
-    /// Whether this retention ends later than `other`, whose duration begins `now`. The result is false if `other`
-    /// has a higher priority or ends a raised one, and if either retention has no end.
+    /// Whether this retention expires later than `other`, whose duration starts `now`. Returns false if `other` has a higher
+    /// priority or cancels a raised one, or if either retention never expires.
     fn outlasts(&self, other: Retention, now: Instant) -> bool {
         let Some(remaining) = self.remaining(now) else { return false };
         match (remaining.duration_ms, other.duration_ms) {
@@ -129,7 +129,7 @@ impl AwaitedRetention {
         }
     }
 
-    /// Returns the retention with the rest of its duration; `None` if it has ended, or has waited too long.
+    /// Returns the retention with its remaining duration, or `None` if it has expired or has waited too long.
     fn remaining(&self, now: Instant) -> Option<Retention> {
         let waited = now.saturating_duration_since(self.set_at);
         if waited >= WAIT_MAX {

@@ -1,8 +1,9 @@
-//! The exchange of ranks, which gives all replicas of a block the same one (INV-RANK).
+//! Eviction rank exchange, which gives all replicas of a block the same eviction rank (INV-RANK).
 //!
-//! A rank changes on the node that serves a read, answers a lookup or receives a retention. That node collects its changes
-//! for a small share of its eviction age, looks the blocks up, and sends one batch to each node with a replica. A receiver
-//! does not pass on what it has from another replica, so no batch echoes. Additional copies receive nothing, and age.
+//! An eviction rank changes on the node that serves a read or a lookup, or that receives a retention. That node collects its
+//! changes for a small fraction of its eviction age, looks the blocks up, and sends one batch to each node with a replica. A
+//! receiver does not forward updates from another replica, so batches never echo. Additional copies receive no updates and
+//! age out.
 
 mod awaited;
 
@@ -31,7 +32,7 @@ use crate::transfer::{OutgoingEvictionRank, Transfers};
 const SHARE_AGE_DIVISOR: u32 = 32;
 /// Shortest interval for sending changes. A shorter one would only send the blocks of one request several times.
 const SHARE_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// Longest interval for sending changes. A used block that lacks a replica waits this long for its repair at most.
+/// Maximum interval for sending changes. A used block that is under-replicated waits at most this long for its repair.
 const SHARE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const _: () =
     assert!(SHARE_INTERVAL_MIN.as_millis() <= SHARE_INTERVAL_MAX.as_millis(), "`clamp` panics otherwise");
@@ -44,13 +45,14 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// Number of remote blocks whose lookups are collected: 200,000 per second. Further ones count when they are read.
 const LOOKED_UP_MAX: usize = 1 << 20;
-/// Number of blocks whose ranks are sent together, so that each of 1,000 nodes gets dozens in one call. Each round looks
-/// for as many awaited blocks.
+/// Number of blocks whose eviction ranks are sent together, so that each of 1,000 nodes gets dozens in one call. Each round
+/// looks up the same number of awaited blocks.
 const BATCH_BLOCKS: usize = 65_536;
 /// Number of rounds in which a change is sent. A node may have failed, or may just have moved the block.
 const ATTEMPTS_MAX: u32 = 3;
 
-/// The changes that wait for the next round, apart from those that the store has recorded.
+/// Exchanges eviction ranks with other nodes. Holds the changes that are waiting for the next round, except those that the
+/// store has recorded.
 pub struct EvictionRankExchange<H> {
     node: Arc<NodeContext<H>>,
     transfers: Arc<Transfers<H>>,
@@ -76,7 +78,7 @@ pub enum RetainOutcome {
 #[derive(Clone, Copy)]
 struct EvictionRankChange {
     id: BlockId,
-    /// The time of a lookup of a remote block. `None` if the store of this node has the rank.
+    /// When a remote block was looked up. `None` if the local store has the eviction rank.
     looked_up_at: Option<Instant>,
     /// Number of rounds in which sending the change has failed.
     failed_attempts: u32,
@@ -92,8 +94,8 @@ impl<H: Host> EvictionRankExchange<H> {
         Self { node, transfers, repairs, popular, looked_up: Mutex::default(), awaited: Mutex::default() }
     }
 
-    /// Sets the retention of a block for a client. If this node does not store the block, it keeps the retention until
-    /// the block appears on any node, or refuses it if too many retentions wait.
+    /// Sets a block's retention for a client. If this node does not store the block, it keeps the retention until the block
+    /// appears on any node, or refuses it if too many retentions are waiting.
     pub fn retain(&self, id: BlockId, retention: Retention) -> RetainOutcome {
         // The lock is held across both steps, so that a block that arrives in between finds the retention.
         let mut awaited = self.awaited.lock();
@@ -106,8 +108,8 @@ impl<H: Host> EvictionRankExchange<H> {
         if is_accepted { RetainOutcome::Awaited } else { RetainOutcome::Refused }
     }
 
-    /// Sets the retention of blocks on all nodes that have a replica. A retention that a node does not confirm is sent again
-    /// in later rounds, because the block may just have moved.
+    /// Sets the blocks' retention on all nodes that have a replica. A retention that a node does not confirm is sent again in
+    /// later rounds, because the block may just have moved.
     pub async fn retain_everywhere(&self, ids: &[BlockId], retention: Retention) {
         let rank = BlockRank::new(retention, EvictionQueue::Normal, 0);
         for id in self.apply_everywhere(ids, RankSource::Retention, rank).await {
@@ -115,7 +117,8 @@ impl<H: Host> EvictionRankExchange<H> {
         }
     }
 
-    /// Demotes blocks on all nodes that have a copy and answer. A retention that waits on this node ends too.
+    /// Demotes blocks on all responsive nodes that have a copy. Also cancels any retention that is waiting for them on this
+    /// node.
     pub async fn demote_everywhere(&self, ids: &[BlockId]) {
         for id in ids {
             self.awaited.lock().remove(id);
@@ -134,7 +137,7 @@ impl<H: Host> EvictionRankExchange<H> {
         let mut outgoing = Vec::new();
         for (&id, replicas) in ids.iter().zip(&replicas) {
             self.node.store.update_rank(&id, &rank, source);
-            // Any copy may have a retention that a demotion must end. A retention itself is needed only on the replicas.
+            // Any copy may have a retention that a demotion must cancel. A retention itself is needed only on the replicas.
             let count =
                 if source == RankSource::Demotion { usize::MAX } else { self.node.replicas_of(id.namespace) };
             for target in self.replica_nodes(replicas, count) {
@@ -144,8 +147,8 @@ impl<H: Host> EvictionRankExchange<H> {
         self.transfers.send_ranks(source, outgoing).await
     }
 
-    /// Applies ranks from another node to the blocks of this node. `source` determines which parts of a rank apply.
-    /// Returns the positions in `updates` of the blocks that this node does not store.
+    /// Applies eviction ranks from another node to local blocks. `source` determines which rank fields apply. Returns the
+    /// positions in `updates` of the blocks that this node does not store.
     pub fn update_ranks(&self, source: RankSource, updates: &[(BlockId, BlockRank)]) -> Vec<u32> {
         let mut absent = Vec::new();
         for (position, (id, rank)) in updates.iter().enumerate() {
@@ -157,8 +160,8 @@ impl<H: Host> EvictionRankExchange<H> {
         absent
     }
 
-    /// Counts the blocks that a lookup has found as used. Copies on this node are marked at once, and replicas on other
-    /// nodes receive the use in the next round. `blocks` has the directory's answer for each of the `keys`.
+    /// Counts the blocks that a lookup has found as used. Local copies are marked immediately, and replicas on other nodes
+    /// receive the use in the next round. `blocks` holds the directory's result for each key in `keys`.
     pub(crate) fn record_uses(
         &self,
         namespace: NamespaceId,
@@ -175,8 +178,8 @@ impl<H: Host> EvictionRankExchange<H> {
                 self.node.store.mark_used(&id, request);
             }
 
-            // The store records the use of a replica as a changed rank, which the next round sends anyway. An additional
-            // copy, such as that of a popular block, is no replica.
+            // The store records a replica's use as an eviction rank change, which the next round sends anyway. An additional
+            // copy, such as a popular-block copy, is not a replica.
             let is_listed_elsewhere = block.replicas.iter().any(|replica| replica.node_id != own_id);
             if is_listed_elsewhere && !self.has_replica(&id) {
                 remote.push(id);
@@ -273,8 +276,8 @@ impl<H: Host> EvictionRankExchange<H> {
         }
     }
 
-    /// Removes and returns the changes that other nodes need to learn of. These are the lookups of blocks that only other
-    /// nodes have replicas of, and the changed ranks of this node's blocks that should have replicas elsewhere.
+    /// Removes and returns the changes to send to other nodes. These are lookups for blocks that have only remote replicas,
+    /// and eviction rank changes for local blocks that should have replicas elsewhere.
     fn take_changes(&self) -> Vec<EvictionRankChange> {
         let looked_up = std::mem::take(&mut *self.looked_up.lock());
         let mut changes = Vec::new();
@@ -296,8 +299,8 @@ impl<H: Host> EvictionRankExchange<H> {
         changes
     }
 
-    /// Looks up the replicas of the changed blocks, and sends them the changes. Also queues a repair for each changed
-    /// block of this node that lacks a replica. Returns the blocks whose change must be sent again.
+    /// Looks up the changed blocks' replicas, and sends them the changes. Also queues a repair for each changed local block
+    /// that is under-replicated. Returns the blocks whose change must be sent again.
     async fn share_batch(&self, changes: &[EvictionRankChange]) -> FxHashSet<BlockId> {
         let ids: Vec<BlockId> = changes.iter().map(|change| change.id).collect();
         let Some(replicas) = self.find_replicas(&ids).await else { return ids.into_iter().collect() };
@@ -307,7 +310,7 @@ impl<H: Host> EvictionRankExchange<H> {
         for (change, replicas) in changes.iter().zip(&replicas) {
             let required_count = self.node.replicas_of(change.id.namespace);
             if let Some(looked_up_at) = change.looked_up_at {
-                // This node has no rank of the block, and knows only the time of the lookup. The receiver applies only
+                // This node has no eviction rank for the block, and knows only the lookup time. The receiver applies only
                 // that use.
                 let idle_ms = looked_up_at.elapsed().as_millis() as u64;
                 let rank = BlockRank::new(Retention::default(), EvictionQueue::Normal, idle_ms);
@@ -338,15 +341,15 @@ impl<H: Host> EvictionRankExchange<H> {
         let mut replicas = Vec::with_capacity(ids.len());
         for ids in ids.chunks(CHAIN_BLOCKS_MAX) {
             replicas.extend(self.node.host.find_replicas(ids).await?);
-            // On a directory node, the lookup above never waits. Without this yield, a long list would keep the thread
-            // until it ends.
+            // On a directory node, the lookup above never waits. Without this yield, a long list would hold the thread until
+            // the whole list is processed.
             tokio::task::yield_now().await;
         }
         Some(replicas)
     }
 
-    /// Chooses the other nodes that receive the rank of a block: all draining nodes with a copy, and `count` further ones.
-    /// Nodes with a copy on NVMe come first, and then those with low ids. Cold nodes come last.
+    /// Chooses the other nodes that receive a block's eviction rank: all draining nodes with a copy, and `count` further
+    /// ones. Nodes with a copy on NVMe come first, and then those with low ids. Cold nodes come last.
     ///
     /// The number is limited because a popular block has additional copies on hundreds of nodes, which need no ranks.
     fn replica_nodes(&self, replicas: &[NodeReplica], count: usize) -> Vec<NodeId> {

@@ -1,5 +1,5 @@
-//! The engines of the simulation. A request looks its chain up, reads the stored start, and puts the rest, with the same
-//! decisions as the client library.
+//! The simulated engines. A request looks up its chain, reads the stored prefix, and puts the rest, making the same decisions
+//! as the client library.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ struct PlannedPut {
     target: NodeId,
 }
 
-/// Runs all requests, and returns their outcomes in order. `started` receives the index of each when it starts.
+/// Runs all requests, and returns their outcomes in order. `started` receives each request's index when that request starts.
 pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usize>) -> Vec<RequestOutcome> {
     let scenario = &world.scenario;
     let first_at = Instant::now();
@@ -44,8 +44,8 @@ pub(super) async fn run_requests(world: &Arc<World>, started: watch::Sender<usiz
     outcomes.into_iter().map(|(_, outcome)| outcome).collect()
 }
 
-/// Simulates one request of an engine: looks its chain up, reads the stored prefix, and puts the remaining blocks.
-/// Returns what it has found and stored. The request is skipped if the engine's own node does not run.
+/// Simulates one engine request: looks up its chain, reads the stored prefix, and puts the remaining blocks. Returns what it
+/// has found and stored. The request is skipped if the engine's local node is not running.
 async fn run_request(world: &World, request: &SimulatedRequest, trace: TraceParent) -> RequestOutcome {
     let Some(home) = world.running(NodeId(request.home as u64 + 1)) else { return RequestOutcome::default() };
     let home_id = home.host().id;
@@ -73,7 +73,7 @@ async fn run_request(world: &World, request: &SimulatedRequest, trace: TracePare
         return outcome;
     }
 
-    // A put needs no second lookup if the first one has missed all of its blocks, and the own node has space for them.
+    // A put needs no second lookup if the first one has missed all its blocks, and the local node has space for them.
     let was_missed = locations[hit_count..].iter().all(Vec::is_empty);
     let put_bytes = ((chain.len() - hit_count) * PAYLOAD_BYTES) as u64;
     let puts = if was_missed && put_bytes <= space_bytes {
@@ -92,7 +92,7 @@ async fn run_request(world: &World, request: &SimulatedRequest, trace: TracePare
     outcome
 }
 
-/// Simulates a lookup on the engine's own node `home`, and returns the nodes that store each block, `home` first. The
+/// Simulates a lookup on the engine's local node `home`, and returns the nodes that store each block, `home` first. The
 /// lookup counts as a use, both on the node and in the records against which the invariants are checked.
 async fn look_up(
     world: &World,
@@ -118,7 +118,7 @@ async fn look_up(
     locations
 }
 
-/// Returns the nodes that store a block. The engine's own node `home` comes first, and is included if its store has the
+/// Returns the nodes that store a block. The engine's local node `home` comes first, and is included if its store has the
 /// block, whatever the directory lists.
 fn locate(world: &World, home: &SimulatedPoolNode, id: &BlockId) -> Vec<NodeId> {
     let mut nodes = world.listed(id);
@@ -172,7 +172,7 @@ async fn plan_puts(
         }
     }
 
-    // Other nodes take their parts from the end of the chain.
+    // Other nodes take their parts from the chain's tail.
     let mut end = puts.len();
     let namespace = chain[first_depth].namespace;
     for part in home.overflow(namespace, puts.len() as u64, PAYLOAD_BYTES as u64, Some(trace)) {
@@ -197,7 +197,7 @@ async fn put_block(
     let node = writable_node(world, preferred)?;
     let deadline = (Instant::now() + PUT_TIMEOUT).into_std();
     let mut slot = node.store().reserve(PAYLOAD_BYTES, deadline).await.ok()?;
-    // The payload begins with the key, which readers check (INV-BYTES).
+    // The payload starts with the key, which readers check (INV-BYTES).
     slot.fill(0);
     slot[..id.key.0.len()].copy_from_slice(&id.key.0);
     let meta = PutMeta {
@@ -212,7 +212,7 @@ async fn put_block(
 
     let mut state = world.state();
     state.removed.remove(id);
-    // The node announces a new block before it answers.
+    // The node announces a new block before it responds.
     state.directory.entry(*id).or_default().insert(node.host().id);
     if outcome.existed { None } else { Some(node.host().id) }
 }
@@ -227,8 +227,8 @@ fn writable_node(world: &World, preferred: NodeId) -> Option<SimulatedPoolNode> 
     node.process.as_ref().map(|process| Arc::clone(&process.pool))
 }
 
-/// Returns the id of the block with this number. The number is mixed, so that the bits of the key are as well distributed
-/// as those of a real hash.
+/// Returns the block id for this number. The number is mixed, so that the key bits are as evenly distributed as in a real
+/// hash.
 fn block_id(namespace: NamespaceId, number: u32) -> BlockId {
     let mut key = [0; 32];
     let mut word = u64::from(number);

@@ -1,8 +1,8 @@
-//! A cluster in one thread, with the code of this crate and real stores in memory.
+//! A single-threaded cluster simulation that runs this crate's code with real in-memory stores.
 //!
-//! The simulation replaces only the [`Host`](crate::Host) and the clients. Its directory lags, its transfers take time
-//! and share links, and its nodes stop, return, are drained and join. Time is virtual, so a run is fast, and equal
-//! scenarios have equal results. A block takes one sector whatever size it stands for, and all rates are scaled down alike.
+//! The simulation replaces only the [`Host`](crate::Host) and the clients. Its directory lags, its transfers take time and
+//! share links, and its nodes stop, return, are drained and join. Time is virtual, so a run is fast, and the same scenario
+//! always gives the same result. A block takes one sector whatever size it stands for, and all rates are scaled down alike.
 //! Nodes have no disk tier, and therefore no write budget.
 //!
 //! ```text
@@ -23,18 +23,18 @@ use hearth_proto::NamespaceId;
 pub use self::seeded::simulate_seed;
 use self::world::World;
 
-/// One prompt of an engine.
+/// One engine prompt.
 #[derive(Clone, Debug)]
 pub struct SimulatedRequest {
-    /// The index of the engine's own node. The request is skipped if that node does not run.
+    /// The index of the engine's local node. The request is skipped if that node is not running.
     pub home: usize,
     /// The namespace of the engine.
     pub namespace: NamespaceId,
-    /// The numbers of the blocks of its chain.
+    /// The block numbers in the request's chain.
     pub blocks: Vec<u32>,
 }
 
-/// A change of the cluster. Nodes are named by their index.
+/// A cluster change. Nodes are identified by index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterEvent {
     /// The node stops, and returns with its blocks after a moment.
@@ -50,14 +50,14 @@ pub enum ClusterEvent {
     },
 }
 
-/// A cluster with its load.
+/// A cluster and its workload.
 #[derive(Clone, Debug)]
 pub struct Scenario {
     /// The size of each node.
     pub capacity_blocks: Vec<usize>,
     /// The size that a block stands for.
     pub block_bytes: u64,
-    /// Number of replicas of each block.
+    /// Replicas per block.
     pub replicas: u32,
     /// False if the nodes are separate caches.
     pub is_pooled: bool,
@@ -73,7 +73,7 @@ pub struct Scenario {
     pub request_interval: Duration,
     /// The requests, in the order of their starts.
     pub requests: Vec<SimulatedRequest>,
-    /// Each event begins when the request with its index starts, but not before the previous event has ended.
+    /// Each event starts when the request with its index starts, but not before the previous event has finished.
     pub events: Vec<(usize, ClusterEvent)>,
     /// Seed of all random decisions.
     pub seed: u64,
@@ -88,7 +88,7 @@ pub struct RequestOutcome {
     pub hit_blocks: u64,
     /// Blocks that were stored behind a hole in the chain.
     pub orphan_blocks: u64,
-    /// Hits on the engine's own node.
+    /// Hits on the engine's local node.
     pub local_blocks: u64,
     /// New blocks.
     pub put_blocks: u64,
@@ -110,7 +110,7 @@ pub struct SimulationReport {
 /// What happens beside the requests and events of a scenario.
 #[derive(Clone, Copy, Debug, Default)]
 struct Disturbances {
-    /// Probability that a call between nodes, or its answer, is lost.
+    /// Probability that a call between nodes, or its response, is lost.
     loss: f64,
     /// Probability that a client removes one of the blocks that are being transferred, for each transfer.
     removal: f64,
@@ -118,7 +118,7 @@ struct Disturbances {
     has_remote_reads: bool,
 }
 
-/// Runs a scenario. Blocks the caller, who must not be a task of a tokio runtime.
+/// Runs a scenario. Blocks the caller, which must not be a tokio task.
 ///
 /// # Errors
 /// The first violated invariant.
@@ -139,7 +139,7 @@ fn simulate_with(scenario: &Scenario, disturbances: Disturbances) -> Result<Simu
     })
 }
 
-/// Starts the nodes, runs the requests and the events, and checks the invariants once all transfers have ended. The error
+/// Starts the nodes, runs the requests and the events, and checks the invariants once all transfers have finished. The error
 /// is the first violated invariant.
 async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     for capacity_blocks in &world.scenario.capacity_blocks {
@@ -147,7 +147,7 @@ async fn run(world: &Arc<World>) -> Result<SimulationReport, String> {
     }
     world.await_first_reports().await;
 
-    // Each event begins with a certain request, so the clients publish the index of the latest request that has started.
+    // Each event starts with a specific request, so the clients publish the index of the latest request that has started.
     let (index_sender, index_receiver) = tokio::sync::watch::channel(0);
     let (requests, ()) =
         tokio::join!(clients::run_requests(world, index_sender), world.run_events(index_receiver));

@@ -1,4 +1,4 @@
-//! Small, full clusters with faults. The seed decides about the nodes, the sessions, the events and the lost messages.
+//! Small, full clusters with faults. The seed determines the nodes, the sessions, the events and the lost messages.
 
 use std::time::Duration;
 
@@ -9,20 +9,21 @@ use rand_chacha::ChaCha8Rng;
 
 use super::{ClusterEvent, Disturbances, Scenario, SimulatedRequest, SimulationReport, simulate_with};
 
-/// The requests of a run write about four times the capacity of its nodes.
+/// A run's requests write about four times its nodes' capacity.
 const REQUEST_COUNT: usize = 400;
 /// The sizes that a node may have.
 const CAPACITY_BLOCKS: std::ops::Range<usize> = 48..128;
 /// Number of sessions in progress.
 const SESSION_COUNT: usize = 24;
-/// Length of a chain at which its session ends.
+/// The chain length at which a session ends.
 const SESSION_BLOCKS_MAX: usize = 24;
 /// The size that a block stands for.
 const BLOCK_BYTES: u64 = 16 << 20;
 /// Interval between requests. A run then lasts 40 seconds, in which repairs follow a failure.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Generates a small cluster with its requests and faults from `seed`, and simulates it. Equal seeds give equal runs.
+/// Generates a small cluster with its requests and faults from `seed`, and simulates it. The same seed always gives the same
+/// run.
 ///
 /// # Errors
 /// The first violated invariant.
@@ -54,9 +55,8 @@ pub fn simulate_seed(seed: u64) -> Result<SimulationReport, String> {
     simulate_with(&scenario, disturbances)
 }
 
-/// Generates the requests of several chat sessions, whose engines are on the first `writer_count` nodes. Each request
-/// adds a few new blocks to the chain of a random session. A session that has become too long starts again with an empty
-/// chain.
+/// Generates the requests for several chat sessions, whose engines are on the first `writer_count` nodes. Each request adds a
+/// few new blocks to a random session's chain. A session that has become too long restarts with an empty chain.
 fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<SimulatedRequest> {
     let mut sessions: Vec<Vec<u32>> = vec![Vec::new(); SESSION_COUNT];
     let mut next_block = 0;
@@ -79,8 +79,8 @@ fn generate_requests(rng: &mut ChaCha8Rng, writer_count: usize) -> Vec<Simulated
     requests
 }
 
-/// Generates random changes of the cluster, each with the index of the request at which it begins: restarts, a new node,
-/// and at most one node that leaves. They begin after a quarter of the requests, when the nodes have filled.
+/// Generates random cluster changes, each with the index of the request at which it starts: restarts, a new node, and at most
+/// one node that leaves. They start after a quarter of the requests, when the nodes have filled.
 fn generate_events(rng: &mut ChaCha8Rng, node_count: usize) -> Vec<(usize, ClusterEvent)> {
     let leaving = rng.random_range(0..node_count);
     let staying = (leaving + 1) % node_count;

@@ -1,7 +1,8 @@
-//! The transfer of a copy to another node, which is the same for all purposes.
+//! Transfers a copy to another node. All copy purposes share this path.
 //!
-//! A transfer waits in the one queue, reads its block behind all reads of clients, and sends it with its purpose and its
-//! rank. It counts as a use on neither node (INV-RANK). What happens to the block meanwhile reaches the target afterwards.
+//! A transfer waits in a single queue, reads its block after all client reads, and sends it with its purpose and eviction
+//! rank. It does not count as a use on either node (INV-RANK). Changes to the block during the transfer reach the target
+//! afterwards.
 
 mod queue;
 mod ranks;
@@ -48,9 +49,9 @@ const _: () = assert!(
     REPORT_LINGER_MAX.as_millis() < LISTING_TIMEOUT.as_millis(),
     "the directory lists a copy only after the target's report"
 );
-/// Time for the other nodes to apply the changes of the directory that this node has seen. A heartbeat of Raft brings them.
+/// Time for the other nodes to apply the directory changes that this node has seen. A Raft heartbeat delivers them.
 pub(crate) const LISTING_GRACE: Duration = Duration::from_millis(RAFT_HEARTBEAT_MS);
-/// First pause between two checks of the directory. It doubles, because each check of a storage node is a call.
+/// The initial delay between two directory checks. It doubles, because each check from a storage node is a remote call.
 const LISTING_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes in flight to one target for its engines. They fill a link of 400 Gbit/s for 5 ms.
@@ -60,10 +61,10 @@ const ENGINE_WINDOW_BYTES: usize = 256 << 20;
 pub(crate) struct Transfers<H> {
     node: Arc<NodeContext<H>>,
     queue: TransferQueue,
-    /// The nodes that have not answered, with the time of the failure.
+    /// The nodes that have not responded, with the failure time.
     failed_at: Mutex<BTreeMap<NodeId, Instant>>,
-    /// The free bytes of [`ENGINE_WINDOW_BYTES`] for each target that is receiving such copies. A load waits neither
-    /// behind those of other tenants (INV-TENANT), nor behind less urgent ones.
+    /// The free bytes in [`ENGINE_WINDOW_BYTES`] for each target that is receiving such copies. A load waits neither behind
+    /// other tenants' loads (INV-TENANT), nor behind less urgent ones.
     engine_windows: Mutex<BTreeMap<(NodeId, NamespaceId, Urgency), Arc<Semaphore>>>,
 }
 
@@ -83,11 +84,11 @@ pub(crate) enum CopyOutcome {
     Stored,
     /// The target had the block before.
     AlreadyThere,
-    /// Nothing was sent, because this node no longer has the block, or because the block of a move has changed.
+    /// Nothing was sent, because this node no longer has the block, or because the block being moved has changed.
     Unneeded,
     /// The target is full of more valuable blocks.
     Outranked,
-    /// The target takes no such block now: it is beyond its write budget or the quota, or lacks memory.
+    /// The target cannot take such a block now: it is over its write budget or the quota, or is low on memory.
     Full,
     /// The target can never store this block.
     Refused,
@@ -128,7 +129,7 @@ impl<H: Host> Transfers<H> {
     }
 
     /// Returns the number of waiting prefetches, popular copies and moves. Replicas and drains are left out, because the
-    /// backlog of repairs counts them.
+    /// repair backlog counts them.
     pub(crate) fn count_other_than_repairs(&self) -> usize {
         self.queue.count_waiting(&[CopyPurpose::Prefetch, CopyPurpose::Popular, CopyPurpose::Move])
     }
@@ -157,14 +158,14 @@ impl<H: Host> Transfers<H> {
         failed_at.keys().map(|node| node.0).collect()
     }
 
-    /// Runs the queue, without which no transfer gets its turn. Never returns.
+    /// Runs the queue. No transfer starts unless this is running. Never returns.
     pub(crate) async fn run(self: Arc<Self>) {
         self.queue.run().await;
     }
 
-    /// Waits for the turn of a transfer in the queue, reads the block, and sends it to the target. Returns when the
-    /// target has answered or the transfer has failed. A target that does not answer is paused, and transfers to it fail
-    /// without being sent.
+    /// Waits for a transfer slot in the queue, reads the block, and sends it to the target. Returns when the target has
+    /// responded or the transfer has failed. A target that does not respond is paused, and transfers to it fail without being
+    /// sent.
     ///
     /// *Cancel safety*: the target may have stored the copy.
     pub(crate) async fn copy_block(&self, transfer: &Transfer) -> CopyOutcome {
@@ -220,7 +221,7 @@ impl<H: Host> Transfers<H> {
         )
     }
 
-    /// Sends a block that was read, and pauses a target that does not answer.
+    /// Sends a block that was read, and pauses a target that does not respond.
     async fn send(&self, transfer: &Transfer, copy: BlockCopy) -> CopyOutcome {
         let Transfer { block: chosen, target, purpose, ack } = *transfer;
         let BlockCopy { lease, block } = copy;
@@ -244,8 +245,8 @@ impl<H: Host> Transfers<H> {
         }
     }
 
-    /// Polls the directory until it lists each of the `copies` on its target, for at most [`LISTING_TIMEOUT`]. Returns
-    /// the replicas that were last seen for each block. The caller must check them, because they may still lack the copy.
+    /// Polls the directory until it lists each copy in `copies` on its target, for at most [`LISTING_TIMEOUT`]. Returns the
+    /// replicas that were last seen for each block. The caller must check them, because the copy may still be missing.
     pub(crate) async fn await_listing(&self, copies: &[Transfer]) -> Vec<Vec<NodeReplica>> {
         let deadline = Instant::now() + LISTING_TIMEOUT;
         let mut pause = LISTING_INTERVAL;
@@ -273,8 +274,8 @@ impl<H: Host> Transfers<H> {
     /// Updates the copies of blocks that clients have removed, used or given another retention on this node since their
     /// transfers were planned.
     ///
-    /// Clients could not know of the copies yet, so their changes have reached only this node. The copy of a removed
-    /// block is withdrawn, and the copy of any other changed block receives the current rank.
+    /// Clients could not know about the copies yet, so their changes have reached only this node. A removed block's copy is
+    /// withdrawn, and any other changed block's copy receives the current eviction rank.
     pub(crate) async fn correct_copies(&self, copies: &[Transfer]) {
         let mut removed = Vec::new();
         let mut changed = Vec::new();
@@ -306,8 +307,8 @@ impl<H: Host> Transfers<H> {
         );
     }
 
-    /// Asks the targets of `copies` to remove them again. The calls are not repeated, so a target that does not answer
-    /// may keep its copies.
+    /// Asks the targets of `copies` to remove those copies. The calls are not retried, so a target that does not respond may
+    /// keep its copies.
     pub(crate) async fn withdraw(&self, copies: &[Transfer]) {
         let mut by_target: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
         for copy in copies {

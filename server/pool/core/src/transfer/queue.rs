@@ -1,4 +1,4 @@
-//! The queue of all transfers that a node sends: their order, their rate, and the bytes in flight.
+//! The queue for a node's outgoing transfers, which controls their order, rate and in-flight bytes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 /// The rate unless the policy sets one. It lets a host that writes 5 GB/s send a replica and a move of every block.
 const BYTES_PER_SECOND_DEFAULT: u64 = 12 << 30;
-/// After an idle period, the bytes for this much time may be sent at once. The limit keeps a node from saving up its
-/// rate for one long burst.
+/// After an idle period, a node may immediately send the bytes that its rate allows in this duration. The limit keeps a node
+/// from saving up its rate for one long burst.
 const RATE_BURST: Duration = Duration::from_millis(125);
 /// Number of blocks in flight to one target, which one connection accepts without a wait.
 pub(crate) const TARGET_BLOCKS_MAX: usize = CONNECTION_BLOCKS_IN_FLIGHT_MAX / 2;
@@ -66,7 +66,7 @@ struct TransfersInFlight {
     bytes: u64,
 }
 
-/// The right to transfer one block. Dropping it ends the transfer.
+/// Permission to transfer one block. Dropping it ends the transfer.
 pub(super) struct TransferPermit {
     queue: TransferQueue,
     target: NodeId,
@@ -107,8 +107,8 @@ impl TransferQueue {
         }
     }
 
-    /// Waits for the turn of a transfer of `bytes` to `target`. The transfer counts as in flight until the returned
-    /// permit is dropped. Each caller limits how many of its transfers wait, which bounds the queue.
+    /// Waits for a slot to transfer `bytes` to `target`. The transfer counts as in flight until the returned permit is
+    /// dropped. Each caller limits how many of its transfers wait, which bounds the queue.
     ///
     /// *Cancel safety*: the transfer leaves the queue.
     pub(super) async fn acquire(&self, purpose: CopyPurpose, target: NodeId, bytes: u64) -> TransferPermit {
@@ -123,7 +123,7 @@ impl TransferQueue {
         granted.await.expect("the queue outlives this call, and drops only cancelled transfers")
     }
 
-    /// Number of the waiting transfers that have one of these purposes.
+    /// Counts the waiting transfers whose purpose is in `purposes`.
     pub(super) fn count_waiting(&self, purposes: &[CopyPurpose]) -> usize {
         self.0.state.lock().waiting.keys().filter(|key| purposes.contains(&key.purpose)).count()
     }
@@ -167,10 +167,10 @@ impl QueueState {
         QueueStep::Grant(next)
     }
 
-    /// Returns the transfer that should start next; `None` if none waits whose target has space, or if the window, the
-    /// limit on the bytes in flight, is full. The last block that starts may exceed the window.
+    /// Returns the transfer that should start next. Returns `None` if no waiting transfer's target has space, or if the
+    /// window (the in-flight byte limit) is full. The last block that starts may exceed the window.
     ///
-    /// The most urgent purpose goes first, except that the oldest transfer gets every [`OLDEST_TURN`]th turn, so that no
+    /// The most urgent purpose goes first, except that the oldest transfer gets every [`OLDEST_TURN`]th slot, so that no
     /// purpose starves.
     fn next_key(&self) -> Option<WaiterKey> {
         // One block may be larger than the window of a small node. The window is therefore full only with two blocks or

@@ -1,4 +1,4 @@
-//! The sending of ranks, without their blocks.
+//! Sends eviction ranks without their blocks.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,8 @@ use super::Transfers;
 use crate::CALL_BLOCKS_MAX;
 use crate::host::Host;
 
-/// Number of nodes that receive ranks at a time. The replicas of one node's blocks are spread over the whole cluster.
+/// Number of nodes that receive eviction ranks concurrently. Replicas of one node's blocks are spread across the whole
+/// cluster.
 const RECEIVERS_MAX: usize = 32;
 
 /// A rank for the copy of a block on another node.
@@ -23,8 +24,8 @@ pub(crate) struct OutgoingEvictionRank {
 }
 
 impl<H: Host> Transfers<H> {
-    /// Sends each rank to its target, so that the copy of the block there gets that rank. Several nodes are called at a
-    /// time. Returns the blocks for which a target has not answered, or no longer has a copy.
+    /// Sends each eviction rank to its target, which applies it to its copy of the block. Several nodes are called
+    /// concurrently. Returns the blocks for which a target did not respond or no longer has a copy.
     pub(crate) async fn send_ranks(
         &self,
         source: RankSource,
@@ -44,7 +45,7 @@ impl<H: Host> Transfers<H> {
         failed
     }
 
-    /// Sends ranks to one node. Returns the blocks that the node does not store, or for which it has not answered.
+    /// Sends eviction ranks to one node. Returns the blocks that the node does not store, or for which it did not respond.
     async fn send_ranks_to(
         &self,
         node: NodeId,
@@ -54,8 +55,8 @@ impl<H: Host> Transfers<H> {
         let mut failed = Vec::new();
         let mut answered_count = 0;
         for batch in updates.chunks(CALL_BLOCKS_MAX) {
-            // A node that has just failed is not called, and the first unanswered call ends the loop. A silent node
-            // therefore costs one timeout at most.
+            // A node that has just failed is not called, and the first call without a response ends the loop. An unresponsive
+            // node therefore costs one timeout at most.
             if self.is_paused(node) {
                 break;
             }

@@ -27,7 +27,7 @@ impl PutAdmission {
         Self { cluster, is_open: Arc::new(RwLock::new(true)) }
     }
 
-    /// Returns the permit that a put holds until it ends, without waiting. Returns `None` while new blocks are refused:
+    /// Returns the permit that a put holds until it completes, without waiting. Returns `None` while new blocks are refused:
     /// after [`Self::refresh`] has closed the gate for a drain, or while the cluster is suspended. If the drain has been
     /// cancelled since, this reopens the gate.
     pub fn admit(&self) -> Option<AdmittedPut> {
@@ -35,7 +35,7 @@ impl PutAdmission {
             return None;
         }
 
-        // The put keeps the read lock, so that closing the gate waits for the end of the put.
+        // The put keeps the read lock, so that closing the gate waits for the put to complete.
         if let Ok(is_open) = Arc::clone(&self.is_open).try_read_owned()
             && *is_open
         {
@@ -51,8 +51,8 @@ impl PutAdmission {
         Some(AdmittedPut { _guard: is_open.downgrade() })
     }
 
-    /// Closes the gate if this node is draining, according to its copy of the control state. Closing waits until all
-    /// admitted puts have ended.
+    /// Closes the gate if this node is draining, according to its copy of the control state. Closing waits until all admitted
+    /// puts have completed.
     ///
     /// *Cancel safety*: the gate is unchanged.
     pub async fn refresh(&self) {

@@ -1,4 +1,4 @@
-//! Progress of drains and repairs, computed from the directory.
+//! Drain and repair progress, computed from the directory.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ use crate::ReplicationCounters;
 /// Time for which a result is reused, because each one requires a scan of the directory.
 const CACHE_LIFETIME: Duration = Duration::from_millis(500);
 
-/// Computes the progress of drains and repairs. Each result requires a scan of the directory, so it is
-/// cached for a short time, and only one scan runs at a time.
+/// Computes drain and repair progress. Each result requires a directory scan, so it is cached for a short time, and only one
+/// scan runs at a time.
 #[derive(Clone)]
 pub struct ProgressTracker {
     inner: Arc<ProgressInner>,
@@ -36,10 +36,10 @@ struct ProgressCache {
     rates: FxHashMap<NodeId, ProgressRate>,
 }
 
-/// The result of a scan of the directory.
+/// The result of a directory scan.
 struct CachedScan {
     finished_at: Instant,
-    /// The nodes that were draining when the scan began.
+    /// The nodes that were draining when the scan started.
     draining_ids: Vec<NodeId>,
     totals: DirectoryTotals,
 }
@@ -76,13 +76,13 @@ impl ProgressTracker {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Counts the blocks of the draining `node` that have no replica on a node that stays, including those that the
-    /// directory does not list yet. The result is not older than the call. If it is 0, the node refuses new blocks for
-    /// the rest of the drain, as long as another node can store them.
+    /// Counts the blocks on the draining `node` that have no replica on a remaining node, including those that the directory
+    /// does not list yet. The result is not older than the call. If it is 0, the node refuses new blocks for the rest of the
+    /// drain, as long as another node can store them.
     ///
     /// # Errors
-    /// [`ProgressError`] if the directory cannot be refreshed in time, or if the node does not answer. The
-    /// caller must not assume that no block remains.
+    /// [`ProgressError`] if the directory cannot be refreshed in time, or if the node does not respond. The caller must not
+    /// assume that no block remains.
     pub async fn remaining_blocks(&self, node: NodeId, deadline: Instant) -> Result<u64, ProgressError> {
         self.inner.cluster.refresh(deadline).await?;
         let mut draining = Vec::new();
@@ -156,8 +156,8 @@ impl ProgressCache {
         scan.finished_at.elapsed() < CACHE_LIFETIME && scan.draining_ids == draining_ids
     }
 
-    /// Caches a scan, and adds the remaining bytes of each draining node to the measurements from which the drain's
-    /// remaining time is estimated. Forgets the measurements of nodes that no longer drain.
+    /// Caches a scan, and records each draining node's remaining bytes as a sample for estimating the drain's remaining time.
+    /// Drops the samples for nodes that are no longer draining.
     fn record(&mut self, scan: CachedScan) {
         self.rates.retain(|node, _| scan.draining_ids.contains(node));
         for &node in &scan.draining_ids {
@@ -178,10 +178,10 @@ impl DirectoryTotals {
 }
 
 impl ProgressInner {
-    /// Counts the missing replicas, and the blocks that remain on each of the `draining` nodes.
+    /// Counts the missing replicas, and the blocks that remain on each `draining` node.
     ///
     /// The directory does not list blocks that were stored a moment ago. A node for which it shows no remaining blocks is
-    /// therefore asked for its unreported ones, and is marked as unconfirmed if it does not answer.
+    /// therefore asked for its unreported ones, and is marked as unconfirmed if it does not respond.
     async fn compute_totals(
         &self,
         draining: &[v1::Node],
@@ -213,7 +213,7 @@ impl ProgressInner {
                     continue;
                 }
             };
-            // Without the refresh, the scan may lack blocks that the node has counted as reported.
+            // Without the refresh, the scan may miss blocks that the node has counted as reported.
             if let Err(error) = &refreshed {
                 totals.unconfirmed.insert(node_id, error.to_string());
             } else if unreported.blocks > 0 {

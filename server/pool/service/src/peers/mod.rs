@@ -22,8 +22,8 @@ use rustc_hash::FxHashMap;
 
 pub use self::probe::DataPortProbe;
 
-/// Limit of TCP connections to one node. Public clouds give one connection about a tenth of a host's link, and the copies
-/// for all ranks of another host share these connections.
+/// Maximum TCP connections to one node. Public clouds give one connection about a tenth of a host's link, and the copies for
+/// all ranks on another host share these connections.
 const TCP_CONNECTIONS_MAX: usize = 16;
 /// How long an extra TCP connection may be idle.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -33,7 +33,7 @@ const GROWTH_WAIT_MAX: Duration = Duration::from_millis(50);
 /// Pause between two attempts to connect to the RDMA devices of a node that have no connection. Without it, every copy
 /// could start an attempt. Copies use the other rails or TCP meanwhile.
 const RAIL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Timeout for connecting one route. Each route has its own, because a route without an answer takes all of it.
+/// Connect timeout per route. Routes do not share it, because an unresponsive route uses the whole timeout.
 const RAIL_CONNECT_TIMEOUT: Duration = Duration::from_millis(RDMA_CONNECT_MS_MAX);
 /// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
 const PEERS_MAX: usize = 128;
@@ -73,7 +73,7 @@ pub(crate) struct BlockPeer {
 #[derive(Default)]
 struct PeerRails {
     open: Vec<Rail>,
-    /// Number of requests for a rail. It selects the rails in turns.
+    /// Counts rail requests, to select rails round-robin.
     turn: usize,
     /// When to look for devices without a connection again.
     connect_at: Option<Instant>,
@@ -92,8 +92,8 @@ impl BlockPeers {
         Self { peers: Mutex::default(), nics }
     }
 
-    /// Forgets the peers that are not in `nodes`, or have another address there. Their connections close after their last
-    /// call. Also drops the RDMA connections that have ended, which would keep a removed device open.
+    /// Forgets the peers that are not in `nodes`, or have a different address there. Their connections close after their last
+    /// call. Also drops closed RDMA connections, which would keep a removed device open.
     pub(crate) fn retain(&self, nodes: &[v1::Node]) {
         self.peers.lock().retain(|id, peer| {
             peer.rails.lock().open.retain(|rail| !rail.connection.is_closed());
@@ -183,8 +183,8 @@ impl BlockPeer {
         Some(self.tcp.lock().replace(connection, spec.bytes))
     }
 
-    /// Returns one of the open RDMA connections to this peer, each in turn; `None` if none is open, so that the copy uses
-    /// TCP. At intervals the call also starts a task that opens the missing connections, for which no copy waits.
+    /// Returns an open RDMA connection to this peer, chosen round-robin; `None` if none is open, so that the copy uses TCP.
+    /// The call also periodically starts a task that opens the missing connections, for which no copy waits.
     pub(crate) fn next_rail(self: &Arc<Self>, cluster: &Cluster) -> Option<Connection> {
         let nics = self.nics.as_ref()?;
         let mut rails = self.rails.lock();
@@ -203,8 +203,8 @@ impl BlockPeer {
         Some(rail.connection.clone())
     }
 
-    /// Tries the RDMA routes to this peer in their order of preference until enough of them are connected, and closes the
-    /// connections on all other routes. Then sets the time of the next attempt.
+    /// Tries the RDMA routes to this peer in preference order until enough are connected, and closes the connections on all
+    /// other routes. Then schedules the next attempt.
     async fn connect_rails(self: Arc<Self>, nics: Arc<dyn CopyDevices>, cluster: Cluster) {
         let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {

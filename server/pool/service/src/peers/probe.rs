@@ -1,4 +1,4 @@
-//! The messages with which a node probes the data ports of other nodes (INV-GRAY).
+//! Probe messages for other nodes' data ports (INV-GRAY).
 
 use std::time::Instant;
 

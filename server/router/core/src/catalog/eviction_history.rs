@@ -1,11 +1,11 @@
-//! A bounded history of the blocks that workers removed.
+//! Bounded history of the blocks that workers have evicted.
 //!
-//! All partitions share one table of fixed size. The hash of a block determines a small set of slots, in which a new
-//! record replaces the oldest. Each worker that removed the block has a slot of its own.
+//! All partitions share one fixed-size table. A block's hash selects a small set of slots, in which a new record replaces the
+//! oldest. Each worker that removed the block has its own slot.
 //!
-//! The table is read and written without locks. The first word of a slot is the hash combined with the second word.
-//! If two writers mix their words in a slot, the words do not match, and readers ignore them. A lost or outdated
-//! record affects the explanation of a miss, and can keep a session on a worker that has evicted its prompt.
+//! The table is read and written without locks. A slot's first word is the hash combined with the second word. If two writers
+//! mix their words in a slot, the words do not match, and readers ignore them. A lost or outdated record affects miss
+//! explanations, and can keep a session on a worker that has evicted its prompt.
 //!
 //! *Source*: R. Hyatt and T. Mann, "A lockless transposition table implementation for parallel search", ICGA 2002.
 

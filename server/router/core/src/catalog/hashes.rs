@@ -1,12 +1,12 @@
-//! Hashes of blocks that depend only on their tokens, so that they are equal for all engines.
+//! Block hashes that depend only on tokens, so that they are identical across engines.
 //!
-//! *Source*: Mooncake's RFC #1403, and dynamo-kv-router 1.6.1, from which the test values are.
+//! *Source*: Mooncake's RFC #1403, and dynamo-kv-router 1.6.1, which provides the test values.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Seed for chains, and for blocks without an adapter or a salt.
 const SEED: u64 = 1337;
-/// Seeds for the hashes of an adapter's name and of a salt, which are added to [`SEED`].
+/// Seeds for the adapter name hash and the salt hash, which are added to [`SEED`].
 const LORA_SEED: u64 = 0;
 const SALT_SEED: u64 = 1;
 
@@ -62,7 +62,7 @@ pub(super) fn block_seed(lora: Option<&str>, salt: Option<&str>) -> u64 {
     SEED.wrapping_add(name_hash(lora, LORA_SEED)).wrapping_add(name_hash(salt, SALT_SEED))
 }
 
-/// Returns the hash of an adapter's name or of a salt, or zero if there is none.
+/// Hashes an adapter name or a salt. Returns zero if there is none.
 fn name_hash(name: Option<&str>, seed: u64) -> u64 {
     match name {
         None | Some("") => 0,

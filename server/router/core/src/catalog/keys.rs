@@ -1,11 +1,11 @@
-//! Names of partitions and workers.
+//! Partition and worker keys.
 
 use std::fmt;
 
 use hearth_proto::limits::{BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX};
 use hearth_proto::{Classified, ErrorKind, NamespaceId};
 
-/// The key of a partition: a set of workers that can use each other's blocks.
+/// Identifies a partition: a set of workers that can use each other's blocks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionKey {
     namespace: NamespaceId,
@@ -18,7 +18,7 @@ pub struct PartitionKey {
 /// A partition as selected by a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionSelector<'a> {
-    /// The namespace of the caller. A query never finds a partition of another one (INV-TENANT).
+    /// The caller's namespace. A query never finds a partition in another namespace (INV-TENANT).
     pub namespace: NamespaceId,
     /// Name of the model whose blocks the query searches.
     pub model: &'a str,
@@ -26,14 +26,14 @@ pub struct PartitionSelector<'a> {
     pub tenant: &'a str,
     /// The adapter; an empty name means none.
     pub lora: Option<&'a str>,
-    /// Tokens of a block. Optional if all partitions of the model have the same block size.
+    /// Tokens per block. Optional if all the model's partitions have the same block size.
     pub block_size: Option<u32>,
 }
 
-/// A worker of a partition: one data-parallel rank of an instance.
+/// Identifies a worker in a partition: one data-parallel rank of an instance.
 ///
-/// Several publishers may report blocks of one worker. The blocks of each publisher are kept under a separate key,
-/// and queries merge them.
+/// Several publishers may report blocks for one worker. Each publisher's blocks are kept under a separate key, and queries
+/// merge them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerKey {
     instance: Box<str>,
@@ -41,7 +41,7 @@ pub struct WorkerKey {
     publisher: u64,
 }
 
-/// A name or block size that is not valid.
+/// An invalid name or block size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// A name is too long.
@@ -110,7 +110,7 @@ impl PartitionKey {
         self.namespace
     }
 
-    /// Returns the name of the model that the workers of this partition serve.
+    /// Returns the name of the model that this partition serves.
     pub fn model(&self) -> &str {
         &self.model
     }
@@ -144,7 +144,7 @@ impl<'a> PartitionSelector<'a> {
 }
 
 impl WorkerKey {
-    /// Creates the key of a worker.
+    /// Creates a worker key.
     ///
     /// # Errors
     /// [`KeyError`]; the caller corrects the name.
@@ -168,12 +168,12 @@ impl WorkerKey {
         (&self.instance, self.dp_rank)
     }
 
-    /// Returns the instance of the worker.
+    /// Returns the worker's instance name.
     pub fn instance(&self) -> &str {
         &self.instance
     }
 
-    /// Returns the data-parallel rank of the worker in its instance.
+    /// Returns the worker's data-parallel rank within its instance.
     pub fn dp_rank(&self) -> u32 {
         self.dp_rank
     }

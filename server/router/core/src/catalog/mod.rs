@@ -1,19 +1,19 @@
-//! The workers of each partition, and the blocks that each worker holds in each tier.
+//! The block catalog: each partition's workers, and the blocks that each worker holds in each tier.
 //!
-//! A *partition* is a set of workers that can use each other's blocks: those of one model, tenant, adapter and block
-//! size. Partitions share nothing but a memory budget. A *worker* is one data-parallel rank of an instance. A process
-//! that serves several models or adapters is a worker in several partitions.
+//! A *partition* is a set of workers that can use each other's blocks: they have the same model, tenant, adapter and block
+//! size. Partitions share nothing but a memory budget. A *worker* is one data-parallel rank of an instance. A process that
+//! serves several models or adapters is a worker in several partitions.
 //!
-//! Workers report to a [`Partition`] which blocks they store and remove. A query returns for each worker how many blocks
-//! of a chain it holds from the start without a gap, at three levels: in GPU memory; in GPU or host memory; in any
-//! tier. A block counts at a level as long as one tier of that level has it.
+//! Workers report to a [`Partition`] which blocks they store and remove. A query returns for each worker the length of the
+//! contiguous chain prefix that it holds, at three levels: in GPU memory; in GPU or host memory; in any tier. A block counts
+//! at a level as long as one tier in that level has it.
 //!
-//! A block is identified by the hashes of its tokens ([`hashes`]) if the engine reports tokens, and by the engine's
-//! own hash otherwise. So engines with different hash functions share one index. The catalog keeps the meaning of an
-//! engine's hashes for each worker separately, so that wrong reports of one worker do not affect the others.
+//! A block is identified by its token hashes ([`hashes`]) if the engine reports tokens, and by the engine's own hash
+//! otherwise. Engines with different hash functions therefore share one index. The catalog maps engine hashes separately for
+//! each worker, so that one worker's incorrect reports do not affect the others.
 //!
-//! Blocks whose parent is unknown, as after a restart of the router, are *orphans*. They keep the engine's hashes until a
-//! prompt that contains them identifies them and their ancestors ([`Partition::resolve_orphans`]).
+//! Blocks whose parent is unknown, as after a router restart, are *orphans*. They keep the engine's hashes until a prompt
+//! that contains them identifies them and their ancestors ([`Partition::resolve_orphans`]).
 //!
 //! The catalog has no clock, sockets or tasks. The caller passes in reports and the time.
 
@@ -49,7 +49,7 @@ use crate::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Limit of the partitions in one router, which the namespaces share.
 const PARTITIONS_MAX: usize = 1_024;
-/// Maximum number of workers in one partition: twice those of a thousand hosts with eight engines each.
+/// Maximum workers per partition: twice what a thousand hosts with eight engines each need.
 const PARTITION_WORKERS_MAX: usize = 16_384;
 /// Maximum number of blocks that the router tracks for one worker. Beyond this limit, it forgets the least recently
 /// used blocks.
@@ -62,7 +62,7 @@ const _: () = {
     assert!(PARTITION_WORKERS_MAX * 3 <= u16::MAX as usize);
 };
 
-/// All partitions of a router.
+/// All partitions known to a router.
 #[derive(Debug)]
 pub struct Catalog {
     settings: CatalogSettings,
@@ -77,7 +77,7 @@ pub struct Catalog {
 pub struct CatalogSettings {
     /// Memory budget in bytes for all partitions together. Beyond it the least recently used blocks are evicted.
     pub bytes_max: usize,
-    /// Maximum number of blocks of one worker. Beyond it the least recently used are forgotten.
+    /// Maximum blocks per worker. Above this limit, the least recently used blocks are dropped.
     pub worker_blocks_max: usize,
     /// Keys of the hash tables. Engines that report blocks must not know them.
     pub seed: [u64; 2],
@@ -86,7 +86,7 @@ pub struct CatalogSettings {
 /// A worker that cannot be registered, because a limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
-    /// The router has the maximum number of partitions. The caller unregisters all workers of one.
+    /// The router has reached its partition limit. The caller frees a partition by unregistering all its workers.
     #[error("the router has its maximum of {PARTITIONS_MAX} partitions: unregister all workers of one")]
     TooManyPartitions,
     /// The partition has the maximum number of workers. The caller unregisters one.
@@ -124,7 +124,7 @@ impl Classified for SelectError {
 }
 
 impl CatalogSettings {
-    /// Creates settings with a memory budget and the default limit for workers.
+    /// Creates settings with a memory budget and the default per-worker block limit.
     pub fn new(bytes_max: usize, seed: [u64; 2]) -> Self {
         Self { bytes_max, worker_blocks_max: WORKER_BLOCKS_MAX, seed }
     }
@@ -146,13 +146,13 @@ impl Catalog {
         self.memory.bytes()
     }
 
-    /// Returns what was evicted so far because the memory budget was exceeded.
+    /// Returns the cumulative counts of evictions caused by the memory budget.
     pub fn evicted(&self) -> EvictionCounts {
         self.memory.evicted()
     }
 
-    /// Adds a worker to a partition, and creates the partition for its first worker. If the worker is registered
-    /// already, it keeps its blocks, and only the time at which it was last seen is updated.
+    /// Adds a worker to a partition, and creates the partition for its first worker. If the worker is already registered, it
+    /// keeps its blocks, and only its last-seen time is updated.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///

@@ -1,4 +1,4 @@
-//! Reports of workers about their blocks, and the reasons to refuse them.
+//! Block reports from workers, and the reasons for rejecting them.
 
 use hearth_proto::{Classified, ErrorKind};
 
@@ -33,8 +33,7 @@ pub enum ChangeError {
     /// The worker is not registered with this partition. The caller registers it.
     #[error("the worker is not registered with this partition: register it")]
     UnknownWorker,
-    /// The number of tokens does not match the number of blocks. The caller corrects the report, or selects another
-    /// partition.
+    /// The token count does not match the block count. The caller corrects the report, or selects another partition.
     #[error(
         "the number of tokens does not match the number of hashes: use the partition with this block size"
     )]

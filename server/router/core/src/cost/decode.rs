@@ -1,12 +1,12 @@
-//! Model for the duration of decoding steps. Its coefficients are fixed: they only have to spread running sequences.
+//! Decode step latency model. Its coefficients are fixed, because they only need to spread running sequences across workers.
 
 use super::PLACEMENT_SECONDS_MAX;
 use super::range::{RangeError, check};
 
-/// The duration of one decoding step: `fixed + sequences * per sequence + tokens * per token` seconds.
+/// The duration of one decode step: `fixed + sequences * per sequence + tokens * per token` seconds.
 ///
-/// Sequences and cached tokens are all that the worker decodes at the time. A step reads the weights once for all sequences,
-/// and the cache of each sequence.
+/// The sequence and cached token counts cover the worker's whole batch. A step reads the weights once for all sequences, and
+/// each sequence's KV cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DecodeSpeed {
     fixed_s: f64,
@@ -15,13 +15,13 @@ pub struct DecodeSpeed {
 }
 
 impl DecodeSpeed {
-    /// Assumption for an unknown worker: that of [`PrefillCurve::PRIOR`](super::PrefillCurve), with weights of 16 GB
-    /// and 128 KiB for each token in a memory of 3.3e12 bytes per second.
+    /// Prior for an unknown worker: the worker assumed by [`PrefillCurve::PRIOR`](super::PrefillCurve), with 16 GB of
+    /// weights, 128 KiB per token and a memory bandwidth of 3.3e12 bytes per second.
     pub const PRIOR: Self = Self { fixed_s: 5e-3, sequence_s: 4e-5, cached_token_s: 3.75e-8 };
 
     /// Creates a speed from its coefficients.
     ///
-    /// *Units*: seconds for each token; in addition seconds for each sequence, and for each cached token.
+    /// *Units*: seconds per generated token, plus seconds per sequence and per cached token.
     ///
     /// # Errors
     /// [`RangeError`] if a coefficient is not a number from zero to `PLACEMENT_SECONDS_MAX`; the caller corrects it.
@@ -38,8 +38,8 @@ impl DecodeSpeed {
         })
     }
 
-    /// Returns the time in which a worker generates one token of a sequence. `sequences` and `cached_tokens` are the size of
-    /// the worker's whole batch, including that sequence.
+    /// Returns the time a worker takes to generate one token for a sequence. `sequences` and `cached_tokens` describe the
+    /// worker's whole batch, including that sequence.
     ///
     /// *Units*: seconds.
     #[inline]

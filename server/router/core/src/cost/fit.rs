@@ -1,20 +1,20 @@
 //! Online least-squares fit of a sum of terms.
 //!
-//! The fit learns a factor for each term of a prior. A measurement consists of the share of each term in the duration
-//! that the prior predicts, and of the ratio of the measured to the predicted duration. Both have no units, so a
-//! short prefill has the same weight as a long one.
+//! The fit learns one factor per term in a prior. A measurement has two parts: each term's share in the duration that the
+//! prior predicts, and the ratio of measured to predicted duration. Both are dimensionless, so a short prefill has the same
+//! weight as a long one.
 //!
-//! The method is recursive least squares with exponential forgetting. Errors are relative to the prediction at the
-//! time of the measurement. The fit stores the sums themselves instead of their inverse, and adds the prior each
-//! time. So a factor that no measurement determines returns to one. The factors are the optimum within their bounds,
-//! found exactly: each of three factors is at its lower bound, at its upper bound or between, which gives 27 cases.
+//! The method is recursive least squares with exponential forgetting. Errors are relative to the prediction at measurement
+//! time. The fit stores the sums themselves instead of their inverse, and adds the prior each time. A factor that no
+//! measurement determines therefore returns to one. The factors are the optimum within their bounds, found exactly: each of
+//! three factors is at its lower bound, at its upper bound or between, which gives 27 cases.
 //!
 //! An outlier counts only up to a limit, and reduces the weight of earlier measurements. A single outlier therefore
 //! changes little, while the fit adapts quickly if all measurements are far from the prediction.
 //!
-//! The first measurements are no outliers if they are slower than the prior, because a slow link must be known before
-//! many requests have crossed it. Their errors are relative to themselves, so that a single slow one, which may include
-//! a connection or a compilation, has little weight.
+//! The first measurements are not treated as outliers if they are slower than the prior, because a slow link must be known
+//! before many requests have crossed it. Their errors are relative to themselves, so that a single slow one, which may
+//! include connection setup or compilation, has little weight.
 //!
 //! *Source*: L. Ljung, System Identification, 2nd edition, section 11.2.
 
@@ -41,7 +41,7 @@ const FACTOR_MAX: f64 = MODEL_PRIOR_FACTOR_MAX;
 /// ratio of a prediction to that of the prior.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct LeastSquaresFit<const N: usize> {
-    /// The matrix of the normal equations: for each pair of terms, the weighted sum of the products of their shares.
+    /// The normal matrix: for each pair of terms, the weighted sum of their share products.
     products: [[f64; N]; N],
     /// The right sides of the normal equations: for each term, the weighted sum of its shares times the ratios.
     moments: [f64; N],
@@ -50,7 +50,7 @@ pub(super) struct LeastSquaresFit<const N: usize> {
     measurements: u32,
 }
 
-/// The state of a factor in one of the cases that the search for the optimum tries.
+/// A factor's state in one case of the search for the optimum.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FactorState {
     Free,
@@ -160,8 +160,7 @@ impl<const N: usize> LeastSquaresFit<N> {
 impl FactorState {
     const ALL: [Self; 3] = [Self::Free, Self::AtMin, Self::AtMax];
 
-    /// Returns the state of each factor in a case: the digits of the case's number in base three. In case zero, all
-    /// factors are free.
+    /// Returns each factor's state in a case: the base-three digits of the case number. In case zero, all factors are free.
     fn of_case<const N: usize>(case: usize) -> [Self; N] {
         let base = Self::ALL.len();
         std::array::from_fn(|at| Self::ALL[case / base.pow(at as u32) % base])

@@ -1,4 +1,4 @@
-//! Model for the duration of transfers over each link.
+//! Per-link transfer time model.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,7 @@ use super::fit::LeastSquaresFit;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
 
-/// Window of the link estimate: after this many newer transfers, the weight of a measurement has dropped to about a
-/// third.
+/// Link estimation window: after this many newer transfers, a measurement's weight has dropped to about a third.
 const LINK_WINDOW_TRANSFERS: u32 = 64;
 /// Maximum number of links for which one router keeps measurements.
 const LINKS_MAX: usize = 65_536;
@@ -35,7 +34,7 @@ pub struct LinkSpeed {
 pub struct TransferReport {
     /// Transferred bytes.
     pub bytes: u64,
-    /// Bytes of other transfers that were in flight on the link when this one began.
+    /// Bytes from other transfers that were in flight on the link when this transfer started.
     pub ahead_bytes: u64,
     /// Time from the request to the arrival of the last byte.
     pub seconds: f64,
@@ -43,8 +42,8 @@ pub struct TransferReport {
 
 /// The learned latency and bandwidth of one link, and the bytes in flight on it.
 ///
-/// It learns like a [`PrefillModel`](super::PrefillModel), with the same bounds. The model assumes that a link
-/// performs transfers one after the other, so that a new one waits for all bytes in flight.
+/// The model learns like a [`PrefillModel`](super::PrefillModel), with the same bounds. The model assumes that a link
+/// performs transfers sequentially, so that a new one waits for all bytes in flight.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LinkModel {
     prior: LinkSpeed,
@@ -53,7 +52,7 @@ pub struct LinkModel {
 }
 
 impl LinkSpeed {
-    /// Creates the speed of a link without transfers in flight.
+    /// Creates the speed of an idle link.
     ///
     /// *Units*: seconds, bytes per second.
     ///
@@ -86,18 +85,18 @@ impl LinkSpeed {
 }
 
 impl LinkModel {
-    /// Creates a model from a prior. A latency of zero in the prior stays zero.
+    /// Creates a model from a prior. A zero latency in the prior stays zero.
     pub fn new(prior: LinkSpeed) -> Self {
         let fit = LeastSquaresFit::new(LINK_WINDOW_TRANSFERS);
         Self { prior, fit, in_flight_bytes: 0 }
     }
 
-    /// Updates the estimates of the link's latency and bandwidth with a measured transfer.
+    /// Updates the link's latency and bandwidth estimates with a measured transfer.
     ///
     /// # Errors
-    /// [`RangeError`] if the report is impossible: no bytes, more than `LINK_TRANSFER_BYTES_MAX`, or a duration that is
-    /// not a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a
-    /// defect of its sender.
+    /// [`RangeError`] if the report is impossible: no bytes, more than `LINK_TRANSFER_BYTES_MAX`, or a duration that is not a
+    /// number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a bug in the
+    /// sender.
     pub fn report(&mut self, transfer: TransferReport) -> Result<(), RangeError> {
         let TransferReport { bytes, ahead_bytes, seconds } = transfer;
         check_count("bytes of a transfer", bytes, 1, LINK_TRANSFER_BYTES_MAX)?;
@@ -119,12 +118,12 @@ impl LinkModel {
         self.in_flight_bytes = self.in_flight_bytes.saturating_add(bytes);
     }
 
-    /// Subtracts the bytes of a transfer that has ended or failed.
+    /// Subtracts a completed or failed transfer from the bytes in flight.
     pub fn end_transfer(&mut self, bytes: u64) {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
     }
 
-    /// Returns the total size of the transfers that have started on this link and not yet ended.
+    /// Returns the total size of the transfers in flight on this link.
     pub const fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
     }
@@ -140,8 +139,7 @@ impl LinkModel {
     }
 }
 
-/// A path from the source of a transfer to a worker. The caller assigns the numbers, for instance one for each pair
-/// of nodes.
+/// A path from a transfer source to a worker. The caller assigns the ids, for example one per node pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PathId(pub u64);
 
@@ -160,7 +158,7 @@ pub struct LinkModels {
     models: BTreeMap<LinkId, LinkModel>,
 }
 
-/// A report about a link that is refused.
+/// Why a link operation was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum LinkError {
     /// The measurement is impossible, which indicates a defect of its sender.

@@ -1,5 +1,5 @@
-//! Models for the duration of prefills, decoding steps and transfers. Those of prefills and transfers are learned from
-//! the measurements of engines.
+//! Latency models for prefills, decode steps and transfers. The prefill and transfer models are learned from engine
+//! measurements.
 
 mod decode;
 mod fit;

@@ -1,22 +1,20 @@
-//! Model for the duration of prefills.
+//! Prefill time model.
 
 use super::fit::LeastSquaresFit;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN, PLACEMENT_TOKENS_MAX};
 
-/// Window of the prefill estimate: after this many newer prefills, the weight of a measurement has dropped to about a
-/// third.
+/// Prefill estimation window: after this many newer prefills, a measurement's weight has dropped to about a third.
 const PREFILL_WINDOW_REPORTS: u32 = 256;
 
 const _: () = assert!(PREFILL_WINDOW_REPORTS > 1);
 
-/// Minimum duration of one token. A worker with a duration of zero would get all requests.
+/// Minimum time per token. A worker with zero cost would get all requests.
 const TOKEN_SECONDS_MIN: f64 = 1e-12;
 
-/// The duration of prefills on one class of workers: `a + b * n + d * n * (c + n / 2)` seconds for n new tokens after
-/// c cached ones.
+/// Prefill time for one worker class: `a + b * n + d * n * (c + n / 2)` seconds for n new tokens after c cached ones.
 ///
-/// The quadratic term is the attention, which processes each pair of a new token and an earlier one.
+/// The quadratic term models attention, which processes each pair of a new token and an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PrefillCurve {
     base_s: f64,
@@ -35,13 +33,13 @@ pub struct PrefillReport {
     pub seconds: f64,
 }
 
-/// A [`PrefillCurve`] that is fitted to reports as they arrive. There is one model for each class of workers, that is
-/// accelerator, model and parallelism.
+/// A [`PrefillCurve`] that is fitted to reports as they arrive. There is one model per worker class, which is a combination
+/// of accelerator, model and parallelism.
 ///
 /// The model starts from a prior. Reports determine the coefficients, with less weight for older ones. Coefficients
 /// that no report determines keep their prior.
 ///
-/// *Invariants*: no coefficient is negative, and no prediction differs from that of the prior by more than
+/// *Invariants*: no coefficient is negative, and no prediction differs from the prior's by more than
 /// `MODEL_PRIOR_FACTOR_MAX`. After the first few, a report that differs from the prediction by more than
 /// `MODEL_OUTLIER_FACTOR` counts as if it differed by this factor, so the model approaches a larger difference in steps.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -52,14 +50,14 @@ pub struct PrefillModel {
 }
 
 impl PrefillCurve {
-    /// Assumption for an unknown worker: a dense model with eight billion parameters and 32 layers of 4,096 elements,
-    /// on an accelerator with 4e14 operations per second. A token takes two operations for each parameter, and a pair
-    /// of tokens four for each element of each layer.
+    /// Prior for an unknown worker: a dense model with eight billion parameters and 32 layers of 4,096 elements, on an
+    /// accelerator with 4e14 operations per second. A token takes two operations per parameter, and a token pair takes four
+    /// per element and layer.
     pub const PRIOR: Self = Self { base_s: 5e-3, token_s: 4e-5, pair_s: 1.3e-9 };
 
     /// Creates a curve from its coefficients.
     ///
-    /// *Units*: seconds for each prefill, for each new token, and for each pair of tokens.
+    /// *Units*: seconds per prefill, per new token and per token pair.
     ///
     /// # Errors
     /// [`RangeError`] if a coefficient is negative, not a number or above `PLACEMENT_SECONDS_MAX`, or if a token
@@ -72,7 +70,7 @@ impl PrefillCurve {
         })
     }
 
-    /// Returns the duration of the work, one prefill after the other.
+    /// Returns how long the work takes if its prefills run sequentially.
     ///
     /// *Units*: seconds.
     #[inline]
@@ -81,7 +79,7 @@ impl PrefillCurve {
         base + tokens + pairs
     }
 
-    /// Returns the seconds for each prefill, for each new token, and for each pair of tokens.
+    /// Returns the seconds per prefill, per new token and per token pair.
     pub const fn coefficients(&self) -> [f64; 3] {
         [self.base_s, self.token_s, self.pair_s]
     }
@@ -107,15 +105,14 @@ impl PrefillModel {
     ///
     /// # Errors
     /// [`RangeError`] if the report is impossible: no new tokens, more than any prompt has, or a duration that is not a
-    /// number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a defect
-    /// of its sender.
+    /// number, not positive, or above `PLACEMENT_SECONDS_MAX`. The model is unchanged. Such a report indicates a bug in the
+    /// sender.
     pub fn report(&mut self, report: PrefillReport) -> Result<(), RangeError> {
         let work = PrefillWork::new(report.new_tokens, report.cached_tokens)?;
         let seconds =
             check("seconds of a prefill", report.seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
 
-        // The fit learns one factor for each coefficient of the prior, from the ratio of the measured duration to the
-        // prior's prediction.
+        // The fit learns one factor per prior coefficient, from the ratio of measured to predicted duration.
         let terms = self.prior.terms(work);
         let prior_s: f64 = terms.iter().sum();
         let shares = terms.map(|term| term / prior_s);
@@ -136,10 +133,10 @@ impl PrefillModel {
     }
 }
 
-/// The work of some prefills: their number, their new tokens, and the pairs of tokens that attention processes.
+/// The work in a set of prefills: the request count, the new tokens, and the token pairs that attention processes.
 ///
-/// The duration is a weighted sum of these three numbers, so the work of several prefills can be added before the
-/// worker is known. They are integers, so that subtracting the same work restores the exact value.
+/// The duration is a weighted sum of these three numbers, so work can be added up before the worker is known. They are
+/// integers, so that subtracting the same work restores the exact value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PrefillWork {
     requests: u64,
@@ -152,11 +149,10 @@ impl PrefillWork {
     /// No work.
     pub const NONE: Self = Self { requests: 0, tokens: 0, pairs_twice: 0 };
 
-    /// Returns the work of one prefill of new tokens after cached ones.
+    /// Returns the work to prefill `new_tokens` tokens after `cached_tokens` cached ones.
     ///
     /// # Errors
-    /// [`RangeError`] without new tokens, or if one of the numbers exceeds `PLACEMENT_TOKENS_MAX`; the caller
-    /// corrects it.
+    /// [`RangeError`] if there are no new tokens, or if either count exceeds `PLACEMENT_TOKENS_MAX`; the caller corrects it.
     pub fn new(new_tokens: u32, cached_tokens: u32) -> Result<Self, RangeError> {
         let max = u64::from(PLACEMENT_TOKENS_MAX);
         check_count("new tokens", u64::from(new_tokens), 1, max)?;
@@ -190,12 +186,12 @@ impl PrefillWork {
         self.tokens
     }
 
-    /// Returns the number of pairs of tokens that attention processes.
+    /// Returns the number of token pairs that attention processes.
     pub fn pairs(self) -> f64 {
         self.pairs_twice as f64 / 2.0
     }
 
-    /// Returns the sum.
+    /// Returns the combined work.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -205,7 +201,7 @@ impl PrefillWork {
         }
     }
 
-    /// Returns the work that is left after a part of it is done.
+    /// Returns the work that remains after `part` is done.
     #[must_use]
     pub const fn minus(self, part: Self) -> Self {
         Self {

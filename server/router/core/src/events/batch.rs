@@ -1,4 +1,4 @@
-//! A decoded batch of events, and the reasons for events that were omitted.
+//! Decoded event batches, and the reasons for dropping events.
 
 use hearth_proto::Tier;
 
@@ -17,19 +17,19 @@ pub struct Batch {
     pub dropped: DropCounts,
 }
 
-/// A change of the blocks that an engine holds.
+/// A change to the blocks that an engine holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The engine holds these blocks now.
     Stored(StoredEvent),
     /// The engine no longer holds these blocks.
     Removed(RemovedEvent),
-    /// The engine has removed all blocks from one tier or, if none is stated, from all tiers.
+    /// The engine has removed all blocks from one tier or, if none is specified, from all tiers.
     ///
-    /// No engine states a tier so far. Engines publish this event when they reset their prefix cache, and do not
-    /// report what happens to offloaded blocks. SGLang clears its host memory too; vLLM does so only on request. The
-    /// router therefore assumes that all tiers are empty. If that is wrong, prefixes are not found until they are
-    /// offloaded again. The opposite assumption could leave blocks in the index for ever.
+    /// No engine currently specifies a tier. Engines publish this event when they reset their prefix cache, and do not report
+    /// what happens to offloaded blocks. SGLang clears its host memory too; vLLM does so only on request. The router
+    /// therefore assumes that all tiers are empty. If that is wrong, prefixes are not found until they are offloaded again.
+    /// The opposite assumption could leave blocks in the index forever.
     ///
     /// *Source*: `HiRadixCache.reset` in `mem_cache/hiradix_cache.py` of SGLang; `BlockPool.reset_prefix_cache` in
     /// `v1/core/block_pool.py` of vLLM, `CPUOffloadingManager.reset_cache` in its `v1/kv_offload/cpu/manager.py`, and
@@ -47,8 +47,8 @@ pub enum Event {
 /// Consecutive blocks of a chain that an engine holds now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredEvent {
-    /// Hashes of the blocks, in the order of the chain. Each covers all blocks before it. See
-    /// [`decode`](super::decode) for hashes of more than 64 bits.
+    /// Block hashes in chain order. Each covers all blocks before it. See [`decode`](super::decode) for hashes longer than 64
+    /// bits.
     pub hashes: Vec<u64>,
     /// Hash of the block before the first one; `None` if the first one starts the chain, or if the engine does not
     /// state it.
@@ -68,7 +68,7 @@ pub struct StoredEvent {
     /// Index of the first block whose hash also depends on other inputs, such as images. From there on, the tokens alone
     /// do not identify the blocks.
     pub first_with_other_keys: Option<usize>,
-    /// The group of layers of the engine to which they belong.
+    /// The engine's layer group to which the blocks belong.
     pub group: Option<u32>,
     /// The kind of these layers.
     pub spec_kind: Option<SpecKind>,
@@ -77,11 +77,11 @@ pub struct StoredEvent {
 /// Blocks that an engine no longer holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemovedEvent {
-    /// Hashes of the removed blocks, without the blocks of which the engine has other copies in the same tier.
+    /// The removed blocks' hashes, excluding blocks that still have other copies in the same tier.
     pub hashes: Vec<u64>,
     /// The tier of the blocks.
     pub tier: Tier,
-    /// The group of layers of the engine to which they belong.
+    /// The engine's layer group to which the blocks belong.
     pub group: Option<u32>,
 }
 
@@ -95,7 +95,7 @@ pub struct Tokens {
     pub is_bigram: bool,
 }
 
-/// The part of a sequence that the layers of a group keep.
+/// The part of a sequence that a layer group keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SpecKind {
     /// All tokens. Only for such layers does a block represent a reusable prefix.
@@ -122,7 +122,7 @@ impl SpecKind {
     }
 }
 
-/// The reason why an event was omitted. The other events of its batch are not affected.
+/// Why an event was dropped. Other events in its batch are not affected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(usize)]
 pub enum DropReason {
@@ -164,28 +164,28 @@ impl DropReason {
     }
 }
 
-/// The number of omitted events for each reason.
+/// Dropped event counts by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropCounts([u32; DropReason::ALL.len()]);
 
 impl DropCounts {
-    /// Counts an event.
+    /// Counts one dropped event.
     pub fn add(&mut self, reason: DropReason) {
         let count = &mut self.0[reason as usize];
         *count = count.saturating_add(1);
     }
 
-    /// Returns the number for one reason.
+    /// Returns the number of events dropped for `reason`.
     pub const fn count(&self, reason: DropReason) -> u32 {
         self.0[reason as usize]
     }
 
-    /// Returns the number for all reasons.
+    /// Returns the total number of dropped events.
     pub fn total(&self) -> u64 {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
-    /// Returns the reasons that occurred, with their numbers.
+    /// Returns the reasons that occurred, with their counts.
     pub fn iter(&self) -> impl Iterator<Item = (DropReason, u32)> {
         DropReason::ALL.into_iter().map(|reason| (reason, self.count(reason))).filter(|(_, count)| *count > 0)
     }

@@ -1,4 +1,4 @@
-//! Decoder for batches of events.
+//! Event batch decoder.
 
 use hearth_proto::limits::EVENT_BATCH_BYTES_MAX;
 use hearth_proto::{Classified, ErrorKind};
@@ -12,8 +12,8 @@ use super::{Batch, DropCounts, DropReason, Event};
 /// be a single token.
 pub(super) const EVENT_BATCH_EVENTS_MAX: usize = 1 << 18;
 
-/// The reason why a batch cannot be decoded. Its changes are lost, and a replay would return the same bytes. The
-/// caller discards all blocks of the publisher, and continues with the next batch.
+/// The reason why a batch cannot be decoded. Its changes are lost, and a replay would return the same bytes. The caller
+/// discards all the publisher's blocks, and continues with the next batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The batch has too many bytes.
@@ -68,14 +68,14 @@ impl Classified for DecodeError {
     }
 }
 
-/// Decodes the payload of one message: `[ts, events, dp_rank]`, or a map with these members.
+/// Decodes one message payload: `[ts, events, dp_rank]`, or a map with these members.
 ///
 /// Further members and unknown keys are skipped. An event that cannot be decoded is omitted and counted in
 /// [`Batch::dropped`]. If it removes blocks, it is replaced by [`Event::UnknownRemoval`].
 ///
-/// A hash is either a number, of which all 64 bits count whatever its sign, or 8 to 64 bytes, of which the last eight
-/// count, in big-endian order. vLLM converts its SHA-256 hashes to numbers in the same way, so that a block has the
-/// same hash in both forms.
+/// A hash is either a number or a string of 8 to 64 bytes. A number contributes all 64 bits regardless of its sign, and a
+/// byte string contributes its last eight bytes in big-endian order. vLLM converts its SHA-256 hashes to numbers in the same
+/// way, so that a block has the same hash in both forms.
 ///
 /// *Source*: `EventBatch` in `kv_events.py` and `maybe_convert_block_hash` in `v1/core/kv_cache_utils.py` of vLLM.
 ///
@@ -114,7 +114,7 @@ struct PartialBatch {
     events: Option<DecodedEvents>,
 }
 
-/// The events of a batch, and the numbers of those that were omitted.
+/// A batch's decoded events and dropped event counts.
 #[derive(Debug)]
 struct DecodedEvents {
     events: Vec<Event>,
@@ -157,7 +157,7 @@ impl PartialBatch {
     }
 }
 
-/// Reads the time of a batch in seconds since 1970, which may be encoded as any kind of number.
+/// Reads a batch timestamp in seconds since 1970, which may be encoded as any numeric type.
 fn read_time(reader: &mut MessagePackReader<'_>) -> Result<f64, DecodeError> {
     let at = reader.position();
     match reader.read_header()? {

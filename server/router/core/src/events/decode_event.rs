@@ -159,8 +159,7 @@ fn salt_beside_lora(fields: &EventFields<'_>) -> Result<Option<Box<str>>, DropRe
     Ok(salt)
 }
 
-/// Decodes the fields of a `BlockRemoved` event. The result omits the blocks of which the engine still has another
-/// copy.
+/// Decodes a `BlockRemoved` event's fields. The result omits blocks that still have another copy in the engine.
 fn build_removed(fields: &EventFields<'_>) -> Result<RemovedEvent, DropReason> {
     let tier = read_tier(fields)?;
     let mut hashes = read_hashes(fields)?;
@@ -171,8 +170,8 @@ fn build_removed(fields: &EventFields<'_>) -> Result<RemovedEvent, DropReason> {
     Ok(RemovedEvent { hashes, tier, group })
 }
 
-/// Removes from `hashes` the blocks of which the engine still has a copy, because they must stay in the index.
-/// `copy_counts` is an array with the number of remaining copies of each block.
+/// Removes from `hashes` the blocks that still have a copy in the engine, because they must stay in the index. `copy_counts`
+/// is an array with each block's remaining copy count.
 fn retain_without_copies(
     hashes: &mut Vec<u64>,
     mut copy_counts: MessagePackReader<'_>,
@@ -255,8 +254,8 @@ fn read_hashes(fields: &EventFields<'_>) -> Result<Vec<u64>, DropReason> {
     Ok(hashes)
 }
 
-/// Reads the hash of a block as 64 bits. The engine encodes a hash either as a signed or unsigned number, or as a byte
-/// string of which the last eight bytes count.
+/// Reads a block hash as 64 bits. The engine encodes a hash either as a signed or unsigned number, or as a byte string whose
+/// last eight bytes are used.
 #[inline]
 fn read_hash(value: &mut MessagePackReader<'_>) -> Result<u64, ParseError> {
     let at = value.position();
@@ -271,8 +270,7 @@ fn read_hash(value: &mut MessagePackReader<'_>) -> Result<u64, ParseError> {
     }
 }
 
-/// Reads the token ids of an event. They are a list of numbers or, if the engine hashes bigrams, a list of pairs of
-/// neighbouring tokens.
+/// Reads an event's token ids: a list of numbers or, if the engine hashes bigrams, a list of adjacent token pairs.
 fn read_tokens(fields: &EventFields<'_>) -> Result<Tokens, DropReason> {
     let mut value = fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?;
     let count = value.read_array_len()?;

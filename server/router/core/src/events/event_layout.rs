@@ -1,4 +1,4 @@
-//! Field positions of events, in all layouts that engines have used.
+//! Event field positions for all layouts that engines have used.
 //!
 //! An event is either a map whose `type` is its tag, or an array that starts with the tag. Unknown fields are
 //! skipped.
@@ -39,9 +39,9 @@ pub(super) enum EventField {
 /// Number of fields in [`EventField`].
 const FIELD_COUNT: usize = EventField::Salt as usize + 1;
 
-/// Fields of `BlockStored` by their position after the tag. `lora_id` is skipped: vLLM no longer sets it, and in
-/// SGLang it has a meaning only within one process. So is the size of the sliding window, which the router does not
-/// need. Older layouts have fewer fields.
+/// Fields of `BlockStored` by their position after the tag. `lora_id` is skipped: vLLM no longer sets it, and in SGLang it
+/// has a meaning only within one process. The sliding window size is also skipped, because the router does not need it. Older
+/// layouts have fewer fields.
 ///
 /// *Source*: `BlockStored` of vLLM and SGLang, with `array_like`.
 const STORED_FIELDS: &[Option<EventField>] = &[
@@ -72,7 +72,7 @@ const REMOVED_FIELDS: &[Option<EventField>] = &[
 /// Fields of `AllBlocksCleared`, as in Dynamo.
 const CLEARED_FIELDS: &[Option<EventField>] = &[Some(EventField::Ownership)];
 
-/// The tag of an event, and the positions of its fields.
+/// An event's tag and field positions.
 #[derive(Debug)]
 pub(super) struct EventFields<'a> {
     pub(super) tag: EventTag,

@@ -1,11 +1,11 @@
-//! KV cache events of vLLM and SGLang, which publish them over ZMQ or forward them through Hearth's adapter.
+//! KV cache events from vLLM and SGLang, which publish them over ZMQ or forward them through Hearth's adapter.
 //!
-//! [`EventMessage`] splits a ZMQ message into its parts, [`EventStream`] puts the batches of one publisher in order
-//! and requests replays, and [`decode`] reads a batch. The module has no sockets, clock or tasks: the caller passes
-//! in messages and the time.
+//! [`EventMessage`] splits a ZMQ message into its parts, [`EventStream`] puts one publisher's batches in order and requests
+//! replays, and [`decode`] reads a batch. The module has no sockets, clock or tasks: the caller passes in messages and the
+//! time.
 //!
-//! The bytes come from any process that can reach the port. The decoder therefore never recurses, and never allocates
-//! memory for a length that the input only claims: each list is as long as the bytes from which it was read allow.
+//! The bytes come from any process that can reach the port. The decoder therefore never recurses, and never allocates memory
+//! for a length that the input only claims: each list's length is bounded by the bytes it was read from.
 //!
 //! *Source*: `vllm/distributed/kv_events.py` of vLLM and `sglang/srt/disaggregation/kv_events.py` of SGLang.
 

@@ -1,13 +1,13 @@
-//! Sequencing of the batches of one publisher.
+//! Per-publisher batch sequencing.
 //!
 //! A stream ignores duplicates, requests missing batches again, and discards the publisher's blocks if batches are
-//! lost for good. It has no sockets and no clock. The caller passes in messages and the time, and performs the
-//! returned actions.
+//! permanently lost. It has no sockets and no clock. The caller passes in messages and the time, and performs the returned
+//! actions.
 //!
-//! A publisher numbers its batches from 0, stores the last ones, and resends them on request. ZMQ preserves the order
-//! of the messages that it delivers. A live batch with the number of an earlier live batch is therefore not late:
-//! either it is a duplicate, or the publisher has restarted. The number 0 proves a restart, and so do two repeated
-//! numbers in a row. Mistaking a duplicate for a restart costs one replay.
+//! A publisher numbers its batches from 0, stores the last ones, and resends them on request. ZMQ preserves the order of the
+//! messages that it delivers. A live batch that repeats an earlier live batch's sequence number is therefore not late: either
+//! it is a duplicate, or the publisher has restarted. The number 0 proves a restart, and so do two repeated numbers in a row.
+//! Mistaking a duplicate for a restart costs one replay.
 
 use super::reorder_buffer::ReorderBuffer;
 
@@ -17,13 +17,13 @@ pub(super) const EVENT_REPLAY_STALL_MS: u64 = 2_000;
 /// Maximum number of times that a replay is requested before its batches are considered lost.
 const EVENT_REPLAY_ATTEMPTS_MAX: u32 = 2;
 
-/// Puts the batches of one publisher in order.
+/// Puts one publisher's batches in order.
 ///
 /// Call [`start`](Self::start) after the subscription is established, pass every message to the matching method, and
 /// call [`tick`](Self::tick) at [`deadline_ms`](Self::deadline_ms). Perform the returned actions in order.
 ///
-/// *Units*: times are in milliseconds of a monotonic clock. Numbers of batches are those of an
-/// [`EventMessage`](super::EventMessage), which are below 2^63.
+/// *Units*: times are in milliseconds of a monotonic clock. Sequence numbers come from an
+/// [`EventMessage`](super::EventMessage), and are below 2^63.
 ///
 /// *Invariants*: the batches to apply have consecutive numbers between two [`StreamAction::Clear`], and before the
 /// first.
@@ -42,7 +42,7 @@ pub struct EventStream<T> {
     has_replay: bool,
     /// True if no batch was applied since the last clear.
     is_clear: bool,
-    /// The end of the last replay. Live duplicates of replayed batches may arrive for a while after it.
+    /// When the last replay ended. Live duplicates of replayed batches may still arrive for a while.
     replay_ended_ms: Option<u64>,
     stats: StreamStats,
 }
@@ -153,20 +153,20 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         BatchOutcome::Applied
     }
 
-    /// Processes the publisher's message that a replay is complete. If batches are still missing, the stream requests
-    /// another replay or gives them up.
+    /// Processes the publisher's message that a replay is complete. If batches are still missing, the stream requests another
+    /// replay or gives up on them.
     pub fn end_replay(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         self.finish_replay(now_ms, ClearReason::Forgotten, actions);
     }
 
-    /// Processes the failure of a replay, for instance of its socket. If batches are still missing, the stream requests
-    /// another replay or gives them up.
+    /// Handles a failed replay, for example after a socket error. If batches are still missing, the stream requests another
+    /// replay or gives up on them.
     pub fn fail_replay(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         self.finish_replay(now_ms, ClearReason::ReplayLost, actions);
     }
 
-    /// Fails the current replay if it has made no progress until [`deadline_ms`](Self::deadline_ms). Call the function
-    /// at that time; earlier calls have no effect.
+    /// Fails the current replay if it has made no progress by [`deadline_ms`](Self::deadline_ms). Call the function at that
+    /// time; earlier calls have no effect.
     pub fn tick(&mut self, now_ms: u64, actions: &mut Vec<StreamAction<T>>) {
         if self.deadline_ms().is_some_and(|deadline| now_ms >= deadline) {
             self.fail_replay(now_ms, actions);
@@ -189,12 +189,12 @@ impl<T: AsRef<[u8]>> EventStream<T> {
         self.newest_live_seq.is_some_and(|newest| newest >= self.next_seq)
     }
 
-    /// Returns the number of the next batch to apply.
+    /// Returns the next sequence number to apply.
     pub const fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// Returns the statistics of the stream.
+    /// Returns the stream's statistics.
     pub const fn stats(&self) -> StreamStats {
         self.stats
     }
@@ -323,8 +323,8 @@ pub enum StreamAction<T> {
         /// The payload of the batch.
         payload: T,
     },
-    /// Request the batches from this one on, over a new socket, so that late messages of an earlier replay are not
-    /// mistaken for this one's. An earlier replay has ended.
+    /// Request a replay starting at this batch. Use a new socket, so that late messages from an earlier replay are not
+    /// mistaken for this one's. Any earlier replay has ended.
     RequestReplay {
         /// The first batch that is missing.
         from: u64,
@@ -374,7 +374,7 @@ pub enum BatchOutcome {
     BufferFull,
 }
 
-/// Statistics of a stream.
+/// Event stream statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamStats {
     /// Applied batches.

@@ -1,11 +1,11 @@
-//! Parts of the ZMQ messages of publishers.
+//! Framing for publishers' multipart ZMQ messages.
 
 use hearth_proto::{Classified, ErrorKind};
 
 /// Sequence number of the message that ends a replay: -1.
 const REPLAY_END_SEQ: [u8; 8] = [0xff; 8];
 
-/// A message of a publisher.
+/// A message from a publisher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventMessage<'a> {
     /// A batch of events.
@@ -50,10 +50,10 @@ impl Classified for FrameError {
 }
 
 impl<'a> EventMessage<'a> {
-    /// Reads a message of a SUB socket: `[topic, sequence, payload]`.
+    /// Reads a message from a SUB socket: `[topic, sequence, payload]`.
     ///
     /// # Errors
-    /// [`FrameError`] for other parts, or for a number below 0.
+    /// [`FrameError`] for any other framing, or for a sequence number below 0.
     pub fn from_live<Part: AsRef<[u8]>>(parts: &'a [Part]) -> Result<Self, FrameError> {
         let [_topic, seq, payload] = parts else {
             return Err(FrameError::PartCount { count: parts.len() });
@@ -64,12 +64,12 @@ impl<'a> EventMessage<'a> {
         }
     }
 
-    /// Reads a message of a DEALER socket, which receives a replay: an empty part, then `[sequence, payload]` or,
-    /// since vLLM 0.26, `[topic, sequence, payload]`. The empty part is optional. A REQ socket cannot be used,
-    /// because it receives only the first answer.
+    /// Reads a message from a DEALER socket, which receives a replay: an empty part, then `[sequence, payload]` or, since
+    /// vLLM 0.26, `[topic, sequence, payload]`. The empty part is optional. A REQ socket cannot be used, because it receives
+    /// only the first response.
     ///
     /// # Errors
-    /// [`FrameError`] for other parts, or for a number below -1.
+    /// [`FrameError`] for any other framing, or for a sequence number below -1.
     pub fn from_replay<Part: AsRef<[u8]>>(parts: &'a [Part]) -> Result<Self, FrameError> {
         match parts {
             [seq, payload] | [_, seq, payload] | [_, _, seq, payload] => {
@@ -91,7 +91,7 @@ impl<'a> EventMessage<'a> {
     }
 }
 
-/// Returns the message part that requests a replay from a batch on. A DEALER socket sends an empty part before it.
+/// Returns the message part that requests a replay starting at batch `from`. A DEALER socket sends an empty part before it.
 pub const fn replay_request(from: u64) -> [u8; 8] {
     from.to_be_bytes()
 }

@@ -1,4 +1,4 @@
-//! Copies of members. A member that stands for several tiers starts as a copy of another one.
+//! Member copying. A member that represents several tiers starts as a copy of another member.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +11,8 @@ use super::{LocatedBlock, Member, PrefixIndex};
 impl PrefixIndex {
     /// Adds all blocks of `from` to `to`. Returns the number of blocks that `to` did not hold before.
     ///
-    /// Concurrent changes by other members do not affect the copy. Blocks that `from` adds or removes during the call
-    /// may be copied or not. The call visits all runs.
+    /// Concurrent changes by other members do not affect the copy. Blocks that `from` adds or removes during the call may or
+    /// may not be copied. The call visits all runs.
     pub fn copy(&self, from: Member, to: Member) -> usize {
         self.sweep(from, SweepAction::Copy(to), |locked| locked.copy_member(from, to))
     }

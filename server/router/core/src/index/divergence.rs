@@ -1,10 +1,10 @@
-//! Finds the point at which a chain and a run diverge, for each length of the run that members hold.
+//! Search for the point where a chain diverges from a run, for each run length that members hold.
 
 use std::ops::Range;
 
 use crate::sync::atomic::{AtomicU64, Ordering};
 
-/// Hashes that are compared at once, so that their cache misses overlap.
+/// Hashes that are compared together, so that their cache misses overlap.
 const PROBES: usize = 8;
 
 /// The comparison of a run with a chain. It starts at a block that both contain, and counts positions from there.

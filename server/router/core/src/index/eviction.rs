@@ -1,4 +1,4 @@
-//! Eviction of runs. The caller evicts when it exceeds its memory budget.
+//! Run eviction. The caller evicts when it exceeds its memory budget.
 
 use crossbeam_epoch::Guard;
 

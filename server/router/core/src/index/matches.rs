@@ -1,4 +1,4 @@
-//! The result of a lookup in the index.
+//! Index lookup results.
 
 use super::Member;
 use super::runs::MemberSet;
@@ -6,26 +6,26 @@ use super::runs::MemberSet;
 /// Ends the linked list of a group. No entry has this position.
 const END_OF_LIST: u32 = u32::MAX;
 
-/// The number of blocks that each member holds from the start of a chain, without a gap.
+/// The length in blocks of the contiguous chain prefix that each member holds.
 ///
-/// Members of one group that hold equally many blocks share an entry.
+/// Members in one group that hold the same number of blocks share an entry.
 #[derive(Clone, Debug, Default)]
 pub struct PrefixMatches {
     groups: Vec<MatchGroup>,
-    /// The entries of all groups. Those of one group form a linked list.
+    /// The entries for all groups. Each group's entries form a linked list.
     prefixes: Vec<PrefixEntry>,
     /// Scratch memory for the packed intervals that cover the current block.
     pub(super) scratch_words: Vec<u64>,
 }
 
-/// The matches of one group of members.
+/// The matches for one member group.
 #[derive(Clone, Copy, Debug)]
 struct MatchGroup {
     /// The position of the group's first entry, or [`END_OF_LIST`].
     first: u32,
     /// The bits of the members without an entry.
     unmatched: u32,
-    /// The bits of all members of the group.
+    /// The bitmask of all members in the group.
     all: u32,
 }
 
@@ -61,7 +61,7 @@ impl PrefixMatches {
         0
     }
 
-    /// Returns the members that hold at least one block, with the number of blocks, in no particular order.
+    /// Returns the members that hold at least one block, with their block counts, in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (Member, u32)> {
         self.prefixes.iter().flat_map(|entry| entry.members.iter().map(|member| (member, entry.len)))
     }
@@ -107,7 +107,7 @@ impl PrefixMatches {
             if entry.members.bits == bits {
                 entry.len = len;
             } else if len > at {
-                // Only some members of the entry hold more blocks, so they move to an entry of their own.
+                // Only some members in the entry hold more blocks, so they move to a separate entry.
                 entry.members.bits &= !bits;
                 group.push_entry(&mut self.prefixes, MemberSet { bits, ..members }, len);
             }

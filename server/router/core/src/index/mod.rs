@@ -1,15 +1,14 @@
-//! Concurrent prefix index: finds how many blocks of a chain each member holds from its start.
+//! Concurrent prefix index: finds the longest chain prefix that each member holds.
 //!
-//! A block is identified by the engine's hash of the block and all blocks before it. Consecutive blocks of a chain
-//! form a *run*: an array of their hashes, and the intervals of it that members hold. A table maps each block to its
-//! run and the position there.
+//! A block is identified by the engine's hash of the block and all blocks before it. Consecutive blocks of a chain form a
+//! *run*: an array of their hashes, and the intervals that members hold. A table maps each block to its run and offset.
 //!
-//! A lookup goes from run to run. Equal hashes at one position mean that all blocks before it are equal too, so a
-//! lookup costs as much as the number of runs, not of blocks. A run in which members reported contradicting chains is
-//! compared block by block. Wrong reports therefore affect only the member that made them.
+//! A lookup goes from run to run. Equal hashes at one position mean that all blocks before it are equal too, so lookup cost
+//! is proportional to the number of runs, not blocks. A run in which members reported conflicting chains is compared block by
+//! block. Incorrect reports therefore affect only the member that made them.
 //!
-//! Readers never wait. Bodies of runs and shards of the table are replaced as a whole, and freed when no reader uses
-//! them any more. Writers wait only for writers to the same run or the same lock group of the table.
+//! Readers never wait. Run bodies and table shards are replaced as a whole, and freed once no reader uses them. Writers wait
+//! only for writers to the same run or the same table lock group.
 
 mod copy;
 mod divergence;
@@ -36,17 +35,17 @@ use self::sweep::Sweeps;
 use self::table::{BlockLocation, BlockTable};
 use crate::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-/// A holder of blocks: a worker, or the part of a worker's blocks in some tiers. The caller assigns the numbers.
+/// A block holder: a worker, or the subset of its blocks in certain tiers. The caller assigns member numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member(pub u16);
 
-/// A concurrent index from chains of blocks to the members that hold them.
+/// A concurrent index from block chains to the members that hold them.
 #[derive(Debug)]
 pub struct PrefixIndex {
     table: BlockTable,
     runs: Runs,
     run_filter: RunFilter,
-    /// Memory of the bodies of all runs.
+    /// Memory used by all run bodies.
     body_bytes: AtomicUsize,
     /// The time from [`Self::set_now`].
     now: AtomicU32,
@@ -75,7 +74,7 @@ pub struct RemoveResult {
     pub unknown: usize,
 }
 
-/// The size of an index.
+/// Index size statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IndexStats {
     /// Blocks in the index. Some of them may no longer be held by any member.
@@ -90,7 +89,7 @@ pub struct IndexStats {
     pub evicted_copies: u64,
 }
 
-/// A change that the index refuses.
+/// Why the index rejected a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// The index has the maximum number of runs.
@@ -122,7 +121,7 @@ impl PrefixIndex {
         }
     }
 
-    /// Sets the current time, in any unit. Eviction takes the runs that were not used for the longest time.
+    /// Sets the current time, in any unit. Eviction picks the least recently used runs.
     #[inline]
     pub fn set_now(&self, now: u32) {
         // Every query calls this. A write of the same value would take the cache line from all other threads.
@@ -131,9 +130,9 @@ impl PrefixIndex {
         }
     }
 
-    /// Finds how many blocks of a chain each member holds from its start, and stores the result in `matches`.
+    /// Finds the longest prefix of a chain that each member holds, and stores the result in `matches`.
     ///
-    /// `chain` has the hashes of the chain from its first block on. Each hash covers all blocks before it.
+    /// `chain` lists the block hashes, starting at the first block. Each hash covers all blocks before it.
     pub fn find(&self, chain: &[u64], matches: &mut PrefixMatches) {
         matches.clear();
         if !self.may_enter_run(chain, 0) {

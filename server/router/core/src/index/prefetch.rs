@@ -1,8 +1,7 @@
-//! Prediction of the run that a chain leads to, so that its memory is loaded before the search needs it.
+//! Run prediction, which prefetches a run's memory before the search needs it.
 //!
-//! Before a long chain is followed, the table is queried for a few samples of its blocks. The last sample that it
-//! contains predicts the run. Chain and index diverge between this sample and the next one. The search verifies the
-//! prediction.
+//! Before following a long chain, the search looks up a few sample blocks in the table. The last sample found predicts the
+//! run, and the chain diverges from the index between that sample and the next. The search verifies the prediction.
 
 use std::ops::Range;
 
@@ -55,7 +54,7 @@ impl RunPrediction {
 }
 
 impl PrefixIndex {
-    /// Prefetches the table slots of evenly spaced blocks of a long chain. [`Self::predict_run`] looks these samples up
+    /// Prefetches the table slots for evenly spaced blocks in a long chain. [`Self::predict_run`] looks these samples up
     /// later.
     #[inline]
     pub(super) fn prefetch_samples(&self, chain: &[u64], guard: &Guard) {
@@ -67,9 +66,9 @@ impl PrefixIndex {
         }
     }
 
-    /// Predicts the run in which the match of a long chain ends, and prefetches that run's memory. The function looks
-    /// up evenly spaced blocks of the chain, and predicts the run of the last one that the table contains. Returns
-    /// `None` for a short chain, or if the table contains none of these blocks.
+    /// Predicts the run in which a long chain's match ends, and prefetches that run's memory. The function looks up evenly
+    /// spaced blocks, and predicts the run that contains the last one found in the table. Returns `None` for a short chain,
+    /// or if the table contains none of these blocks.
     #[inline]
     pub(super) fn predict_run(&self, chain: &[u64], guard: &Guard) -> Option<RunPrediction> {
         let step = sample_distance(chain)?;

@@ -1,6 +1,6 @@
 //! Counting Bloom filter over the blocks at which a chain can enter a run.
 //!
-//! A negative answer saves the table lookup. False positives are possible, false negatives are not.
+//! A negative result saves the table lookup. False positives are possible, false negatives are not.
 
 use super::table::KeyedHash;
 use crate::sync::Mutex;
@@ -72,7 +72,7 @@ impl RunFilter {
     }
 }
 
-/// Returns the position of the word that contains a bit, and the mask of the bit.
+/// Returns the index of the word that contains a bit, and the bit's mask.
 #[inline]
 fn bit_position(at: u16) -> (usize, u64) {
     (usize::from(at) / u64::BITS as usize, 1 << (u32::from(at) % u64::BITS))

@@ -1,4 +1,4 @@
-//! Sweeps: operations on one member in all runs.
+//! Sweeps: operations on one member across all runs.
 //!
 //! While a sweep is in progress, a writer may move blocks to a run that the sweep has already visited. The writer
 //! then applies the operation to the blocks that it moves.

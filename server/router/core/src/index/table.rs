@@ -1,6 +1,6 @@
 //! Hash table from blocks to their locations in runs, in 256 shards.
 //!
-//! Readers take no locks. Writers lock one of four groups of shards, once for all of their changes in it.
+//! Readers take no locks. Writers lock one of four shard groups, once for all their changes in that group.
 
 use crossbeam_epoch::Guard;
 use hearth_proto::planted_bug;
@@ -14,7 +14,7 @@ use crate::sync::{Mutex, MutexGuard};
 const SHARDS: usize = 256;
 /// Number of locks for writers. There are only a few, because taking a lock costs as much as inserting two blocks.
 const LOCK_GROUPS: usize = 4;
-/// Maximum number of blocks that are inserted at once.
+/// Maximum blocks inserted in one batch.
 pub(super) const BATCH: usize = 64;
 const SLOTS_MIN: usize = 8;
 const EMPTY: u64 = 0;
@@ -38,7 +38,7 @@ pub(super) struct BlockTable {
     /// Entry counts of the shards. Shard `n` is in group `n % LOCK_GROUPS`.
     groups: [LockGroup; LOCK_GROUPS],
     bytes: AtomicUsize,
-    /// Secret keys of the hash function. Engines choose the hashes of blocks, and must not be able to fill one shard.
+    /// Secret keys for the hash function. Engines choose the block hashes, and must not be able to fill one shard.
     keys: [u64; 2],
 }
 
@@ -49,8 +49,7 @@ struct TableShard {
     len: AtomicUsize,
 }
 
-/// The lock for writers of some shards, and the counts of these shards. The alignment keeps groups in separate cache
-/// lines.
+/// The writer lock for a group of shards, and their counts. The alignment keeps groups in separate cache lines.
 #[derive(Debug)]
 #[repr(align(64))]
 struct LockGroup(Mutex<[ShardCounts; SHARDS / LOCK_GROUPS]>);
@@ -103,8 +102,8 @@ impl BlockLocation {
         Self { offset: self.offset + blocks as u32, ..self }
     }
 
-    /// Packs this location and the tag of the block's hash into an entry of the table. Run numbers are neither zero nor
-    /// the maximum, so no entry equals [`EMPTY`] or [`TOMBSTONE`].
+    /// Packs this location and the block's hash tag into a table entry. Run numbers are neither zero nor the maximum, so no
+    /// entry equals [`EMPTY`] or [`TOMBSTONE`].
     #[inline]
     fn entry(self, keyed: KeyedHash) -> u64 {
         debug_assert!(self.offset < 1 << OFFSET_BITS, "the offset would overwrite the run number");
@@ -167,8 +166,8 @@ impl BlockTable {
         }
     }
 
-    /// Returns the location in the first entry whose tag equals that of `keyed`. A tag is only a part of the hash, so
-    /// the location may be that of another block.
+    /// Returns the location in the first entry whose tag equals `keyed`'s. A tag is only part of the hash, so the location
+    /// may belong to another block.
     #[inline]
     pub(super) fn first_match(&self, keyed: KeyedHash, guard: &Guard) -> Option<BlockLocation> {
         let shard = &self.shards[keyed.shard()];
@@ -345,9 +344,9 @@ impl TableShard {
         Self { slots: SharedWords::empty(), len: AtomicUsize::new(0) }
     }
 
-    /// Returns the slots of the shard, with space for one more entry. Resizes the shard first if entries and tombstones
-    /// would fill more than three quarters of the slots, and updates the memory count `bytes`. With a limit of seven
-    /// eighths, an insertion would pass a dozen entries.
+    /// Returns the shard's slots, with space for one more entry. Resizes the shard first if entries and tombstones would fill
+    /// more than three quarters of the slots, and updates the memory count `bytes`. With a limit of seven eighths, an
+    /// insertion would probe a dozen entries.
     #[inline]
     fn reserve_slot<'g>(
         &'g self,
@@ -461,7 +460,7 @@ fn previous_slot(at: usize, slot_count: usize) -> usize {
     if at == 0 { slot_count - 1 } else { at - 1 }
 }
 
-/// Returns the home slot of a tag while the shard's copy of the number of slots belongs to another array.
+/// Returns a tag's home slot when the shard's cached slot count belongs to a different array.
 #[cold]
 #[inline(never)]
 fn home_slot_after_resize(tag: u64, slots: &[AtomicU64]) -> usize {

@@ -1,4 +1,4 @@
-//! Changes of the index: members add and remove blocks.
+//! Index updates: adding and removing members' blocks.
 
 use std::ops::Range;
 
@@ -28,11 +28,11 @@ pub(super) struct LockedRun<'g, 'w> {
     guard: &'g Guard,
 }
 
-/// The leading blocks of a call of [`PrefixIndex::add`] that one run has taken.
+/// The leading blocks from one [`PrefixIndex::add`] call that went into a single run.
 struct AddedBlocks {
     /// Number of these blocks. Never zero.
     count: usize,
-    /// Location of the last of them.
+    /// The last added block's location.
     last: BlockLocation,
     result: AddResult,
 }
@@ -101,7 +101,7 @@ impl PrefixIndex {
         total
     }
 
-    /// Removes all blocks of a member. Returns the number of blocks that it held.
+    /// Removes all blocks from a member. Returns the number of blocks that it held.
     ///
     /// Concurrent changes by other members do not affect the result. Blocks that the member itself adds during the
     /// call may remain. The call visits all runs.
@@ -294,7 +294,7 @@ impl<'g> LockedRun<'g, '_> {
         Some(newly_held)
     }
 
-    /// Returns whether the run ends with the block `parent` at `parent_offset`, and may have more blocks.
+    /// Returns whether the run ends with the block `parent` at `parent_offset`, and can take more blocks.
     fn can_append_after(&self, parent_offset: u32, parent: Option<u64>) -> bool {
         let Some(body) = self.body() else { return false };
         let len = body.len();
@@ -500,8 +500,8 @@ impl<'g> LockedRun<'g, '_> {
         }
     }
 
-    /// Points the table entries of the blocks at these offsets to the start of another run. `hashes` has all blocks of
-    /// this run.
+    /// Points the table entries for the blocks at these offsets to the start of another run. `hashes` has all blocks of this
+    /// run.
     fn relocate_in_table(&self, hashes: &[u64], offsets: Range<u32>, new_number: u32) {
         for (new_offset, old_offset) in (0..).zip(offsets) {
             let keyed = self.index.table.keyed_hash(hashes[old_offset as usize]);

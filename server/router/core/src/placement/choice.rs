@@ -1,4 +1,4 @@
-//! The choice of a worker: evaluates all candidates and takes the best.
+//! Worker selection: evaluates all candidates and picks the best.
 
 use std::cmp::Ordering;
 
@@ -12,8 +12,8 @@ use super::settings::{PlacementSettings, WhenFull};
 use super::tie_break::rendezvous_weight;
 use super::worker::{Worker, WorkerId};
 
-/// Ratio of working set to memory above which the cost of eviction stops growing. Such a worker loses most blocks
-/// before their next use.
+/// Ratio of working set to memory above which the eviction cost stops growing. Such a worker loses most blocks before their
+/// next use.
 const PRESSURE_MAX: f64 = 2.0;
 
 /// A worker that could serve a request.
@@ -25,7 +25,7 @@ pub struct Candidate<'a> {
     pub prefix: WorkerPrefix,
 }
 
-/// The parts of the cost of a request on a worker.
+/// The breakdown of a request's cost on a worker.
 ///
 /// *Units*: seconds. *Invariants*: all are finite, and only the total can be negative.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -46,12 +46,12 @@ pub struct CostTerms {
     pub total_s: f64,
 }
 
-/// The result of a choice.
+/// The result of worker selection.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Placement {
     /// The worker that serves the request.
     pub worker: WorkerId,
-    /// Index of the chosen worker in the list of candidates.
+    /// The chosen worker's index in the candidate list.
     pub candidate_index: usize,
     /// The cost on this worker.
     pub terms: CostTerms,
@@ -63,7 +63,7 @@ pub struct Placement {
     pub is_overloaded: bool,
 }
 
-/// The reason why a worker is excluded, whatever its cost.
+/// Why a worker is excluded, regardless of its cost.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum ExclusionReason {
     /// The worker does not respond.
@@ -119,7 +119,7 @@ pub enum PlaceError {
 }
 
 impl PlaceError {
-    /// Returns whether all workers are offline. Then waiting for free memory does not help.
+    /// Returns whether all workers are offline, in which case waiting for free memory does not help.
     pub const fn has_no_available_worker(&self) -> bool {
         matches!(self, Self::NoCandidates | Self::AllExcluded { too_large: 0, memory: 0, queue: 0, .. })
     }
@@ -136,7 +136,7 @@ impl Classified for PlaceError {
     }
 }
 
-/// A choice with the evaluation of all candidates.
+/// A placement decision, with every candidate's evaluation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Explanation {
     /// The result of [`place`].
@@ -150,7 +150,7 @@ pub struct Explanation {
 pub struct EvaluatedCandidate {
     /// The worker for which the cost was estimated.
     pub worker: WorkerId,
-    /// Index of the evaluated worker in the list of candidates.
+    /// The evaluated worker's index in the candidate list.
     pub candidate_index: usize,
     /// The cost, or the reason for the exclusion.
     pub outcome: Result<CandidateCost, ExclusionReason>,
@@ -165,15 +165,14 @@ pub struct CandidateCost {
     pub plan: LoadPlan,
 }
 
-/// Chooses a worker.
+/// Chooses the lowest-cost worker for a request.
 ///
-/// The result does not depend on the order of the candidates. The candidate with the lowest cost is chosen. Among
-/// equal ones the least loaded is preferred (tokens to prefill, then blocks, then sequences), then the one that the
-/// request's [`tie_break`](PlacementRequest::tie_break) selects, then the one with the lowest number. The function
-/// allocates no memory.
+/// The result does not depend on candidate order. Ties go to the least utilized worker (tokens to prefill, then blocks, then
+/// sequences), then to the one that the request's [`tie_break`](PlacementRequest::tie_break) selects, then to the lowest id.
+/// The function allocates no memory.
 ///
 /// # Errors
-/// [`PlaceError`]; its kind states whether a retry can succeed.
+/// [`PlaceError`]; its kind indicates whether a retry can succeed.
 pub fn place(
     request: &PlacementRequest,
     candidates: &[Candidate<'_>],
@@ -198,7 +197,7 @@ pub fn place(
     }
 }
 
-/// Chooses like [`place`], and returns the evaluation of every candidate.
+/// Chooses a worker like [`place`], and also returns every candidate's evaluation.
 pub fn explain(
     request: &PlacementRequest,
     candidates: &[Candidate<'_>],
@@ -257,8 +256,8 @@ struct UtilizationOrder {
 }
 
 impl ScoredCandidate {
-    /// Estimates the cost of a request on a candidate, determines whether the candidate is excluded, and collects the
-    /// values that break ties. `index` is the candidate's position in the list of candidates.
+    /// Estimates a request's cost on a candidate, determines whether the candidate is excluded, and collects the tie-break
+    /// values. `index` is the position in the candidate list.
     #[inline]
     fn score(
         request: &PlacementRequest,
@@ -324,8 +323,8 @@ impl ScoredCandidate {
     }
 }
 
-/// Estimates the cost in seconds of a request on a candidate. `blocks` is the memory that the prompt and its output
-/// occupy. `cut` states how long the candidate loads stored blocks and computes the rest of the prompt.
+/// Estimates a request's cost on a candidate, in seconds. `blocks` is the memory that the prompt and its output occupy. `cut`
+/// gives the time the candidate needs to load stored blocks and to compute the rest of the prompt.
 #[inline]
 fn cost_terms(
     request: &PlacementRequest,
@@ -381,8 +380,8 @@ fn cost_terms(
     }
 }
 
-/// Returns the blocks that a request occupies on a worker at its end. The length of the output is only an estimate, so it
-/// counts up to the worker's memory, and only a prompt can be too large for a worker.
+/// Returns the blocks that a request occupies on a worker when it finishes. The output length is only an estimate, so it is
+/// capped by the worker's memory, and only a prompt can be too large for a worker.
 fn occupied_blocks(request: &PlacementRequest, worker: &Worker, settings: &PlacementSettings) -> u32 {
     let expected_blocks = request.prompt.blocks_with(expected_output(request, settings));
     let blocks_max = u32::try_from(worker.blocks_max).unwrap_or(u32::MAX);
@@ -395,7 +394,7 @@ fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> 
 }
 
 /// Returns how full a worker's memory would be with a request, as a ratio of at most `PRESSURE_MAX`. The used memory is the
-/// worker's working set, which is the prompts of its active sessions, plus the `added_blocks` that the worker lacks.
+/// worker's working set, which is the prompts of its active sessions, plus the `added_blocks` that the worker is missing.
 fn pressure(request: &PlacementRequest, worker: &Worker, added_blocks: u64) -> f64 {
     let working_set_blocks = worker.working_set_tokens / u64::from(request.prompt.block_tokens());
     // Requests without a session are only in the load.

@@ -1,4 +1,4 @@
-//! The blocks of a chain that one worker has, and those that it can load.
+//! The chain prefix that one worker holds, and the blocks that it can load.
 
 use hearth_proto::{Classified, ErrorKind, Tier};
 use smallvec::SmallVec;
@@ -24,8 +24,7 @@ pub struct LoadSource {
     pub tier: Tier,
     /// The location of the blocks.
     pub origin: Origin,
-    /// Number of blocks that the source has, from the start of the chain without a gap. It includes the resident
-    /// blocks.
+    /// Length in blocks of the contiguous chain prefix that the source has, including the resident blocks.
     pub prefix_blocks: u32,
     /// The speed of the transfer.
     pub speed: LinkSpeed,
@@ -33,7 +32,7 @@ pub struct LoadSource {
 
 /// The blocks of a chain that a worker has in GPU memory, and the sources for further blocks.
 ///
-/// The worker uses the sources in their order: each provides the blocks after those of the sources before it.
+/// The worker uses the sources in order: each continues where the previous sources end.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WorkerPrefix {
     resident_blocks: u32,
@@ -52,12 +51,12 @@ impl Classified for TooManySources {
 }
 
 impl WorkerPrefix {
-    /// Creates the state of a worker that has `blocks` blocks from the start of the chain and cannot load any.
+    /// Creates the prefix for a worker that has the chain's first `blocks` blocks and cannot load more.
     pub fn resident(blocks: u32) -> Self {
         Self { resident_blocks: blocks, sources: SmallVec::new() }
     }
 
-    /// Adds a source after those that were added before.
+    /// Appends a source to the list.
     ///
     /// # Errors
     /// [`TooManySources`]; the caller omits the slowest.
@@ -74,7 +73,7 @@ impl WorkerPrefix {
         self.resident_blocks
     }
 
-    /// Returns the sources in the order of their use.
+    /// Returns the sources in the order they are used.
     pub fn sources(&self) -> &[LoadSource] {
         &self.sources
     }

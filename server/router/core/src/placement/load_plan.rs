@@ -1,14 +1,13 @@
 //! The plan for a prompt on one worker: which blocks are loaded, and which are computed.
 //!
-//! The plan assumes that loading ends before computing begins. An engine that overlaps them is faster than planned.
-//! The loaded blocks directly follow the resident ones, and the sources are used in their order. The only choice is
-//! the *cut*: the first block that is computed.
+//! The plan assumes that loading finishes before computation starts. An engine that overlaps them is faster than planned. The
+//! loaded blocks directly follow the resident ones, and the sources are used in order. The only choice is the *cut*: the
+//! first block that is computed.
 //!
-//! The best cut is at the end of the blocks of a source, or at the end of the resident ones. Between two of these
-//! points each further block takes the same time to load, and saves `b * B + d * B * B * (k + 1/2)` seconds of
-//! computing, for block k with B tokens. Later blocks save more, since attention processes all tokens before them. So
-//! if any block of a source is worth loading, the last one is. The number of cuts to compare therefore does not
-//! depend on the length of the chain.
+//! The best cut is where a source's blocks end, or where the resident blocks end. Between two of these points each further
+//! block takes the same time to load, and saves `b * B + d * B * B * (k + 1/2)` seconds of computation, for block k with B
+//! tokens. Later blocks save more, since attention processes all tokens before them. So if any block from a source is worth
+//! loading, the last one is. The number of cuts to compare therefore does not depend on the chain length.
 
 use hearth_proto::Tier;
 use smallvec::SmallVec;
@@ -18,8 +17,7 @@ use super::held_prefix::{Origin, WorkerPrefix};
 use super::request::Prompt;
 use crate::cost::{PrefillCurve, PrefillWork};
 
-/// The way in which one worker processes a prompt: the first blocks are resident, the next ones are loaded, and the
-/// rest is computed.
+/// How one worker processes a prompt: the first blocks are resident, the next ones are loaded, and the rest is computed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoadPlan {
     /// Blocks that are already in GPU memory.
@@ -65,7 +63,7 @@ impl LoadPlan {
         Self::at(prompt, prefix, LoadCut::fastest(prompt, prefix, curve))
     }
 
-    /// Returns the number of loaded blocks from all sources.
+    /// Returns the number of blocks loaded from all sources.
     pub fn loaded_blocks(&self) -> u32 {
         self.compute_from_block - self.resident_blocks
     }
@@ -107,9 +105,9 @@ impl LoadPlan {
 }
 
 impl LoadCut {
-    /// Chooses the block at which a worker stops loading and starts computing, so that the total time is shortest.
-    /// Among equally fast choices, the one with the fewest loads wins. Only the end of the resident blocks and the end
-    /// of each source are compared; the module's documentation explains why that is enough.
+    /// Chooses the block at which a worker stops loading and starts computing, so that the total time is shortest. Among
+    /// equally fast choices, the one with the fewest loads wins. Only the points where the resident blocks and each source
+    /// end are compared; the module documentation explains why that is enough.
     #[inline]
     pub(super) fn fastest(prompt: Prompt, prefix: &WorkerPrefix, curve: &PrefillCurve) -> Self {
         let useful_blocks = prompt.useful_blocks();

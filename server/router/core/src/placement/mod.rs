@@ -1,26 +1,25 @@
 //! Placement: chooses the worker for a request, and keeps reservations for placed requests.
 //!
-//! The *choice* compares the expected cost of the request on each worker, and determines which blocks that worker
-//! loads and which it computes ([`place`], [`explain`], [`LoadPlan`]). *Reservations* are the load that workers are
-//! expected to have from earlier choices ([`ReservationTable`]).
+//! The *choice* compares the request's expected cost on each worker, and determines which blocks that worker loads and which
+//! it computes ([`place`], [`explain`], [`LoadPlan`]). *Reservations* track the utilization that earlier choices are expected
+//! to add to each worker ([`ReservationTable`]).
 //!
-//! The module has no clock, no source of randomness and no connections, and does not look up blocks. The caller
-//! passes all of it in.
+//! The module has no clock, no randomness and no connections, and does not look up blocks. The caller supplies these inputs.
 //!
-//! The cost of a request on a worker is the time until its last token and its effect on others, in seconds. It is the
-//! sum of:
+//! A request's cost on a worker is the time until its last token plus its effect on other requests, in seconds. It is the sum
+//! of:
 //!
-//! - *waiting* for earlier prefills, one after the other, with the durations of the worker's own model. Prefills in
-//!   the background count only for other background requests ([`PrefillQueue::ahead_of`]).
-//! - *loading* blocks after the wait, and *computing* the others after that. The boundary between them is chosen for
-//!   the shortest time.
+//! - *waiting* for earlier prefills, which run sequentially at the speed that the worker's own model predicts. Background
+//!   prefills count only for other background requests ([`PrefillQueue::ahead_of`]).
+//! - *loading* blocks after the wait, and *computing* the others after that. The boundary between them minimizes the total
+//!   time.
 //! - *decoding* the expected output, at the speed of the worker's current batch.
 //! - *eviction*: the time that other sessions need to restore the blocks that the request displaces. It grows with the
 //!   worker's working set ([`PlacementSettings::eviction_percent`]), so long sessions spread over the workers.
-//! - a bonus for the worker that served the session before, which is subtracted. It includes the time for the blocks of
-//!   the previous prompt about which the router knows nothing ([`PlacementRequest::assumed_tokens`]).
+//! - a bonus for the worker that previously served the session, which is subtracted. It includes the time for the previous
+//!   prompt's blocks about which the router has no information ([`PlacementRequest::assumed_tokens`]).
 //!
-//! Blocks that the request shares with other sequences of a worker are counted again, both as memory and as data that
+//! Blocks that the request shares with other sequences on a worker are counted again, both as memory and as data that
 //! decoding reads.
 
 mod choice;
@@ -58,18 +57,18 @@ pub use worker::{PrefillQueue, Worker, WorkerId, WorkerUtilization};
 pub(crate) const PLACEMENT_OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 /// Bytes of one block, over all ranks of a worker.
 pub(crate) const PLACEMENT_BLOCK_BYTES_MAX: u64 = 1 << 32;
-/// Maximum number of sources from which one worker loads the blocks of one chain: its own memory, the memory
-/// and the disks of its own node and of others, and remote storage.
+/// Maximum sources from which one worker loads one chain's blocks: its own memory, the local node's memory and disks, other
+/// nodes' memory and disks, and remote storage.
 pub(crate) const LOAD_SOURCES_MAX: usize = 6;
 /// Maximum number of reservations that a router holds at a time.
 pub(crate) const RESERVATIONS_MAX: usize = 131_072;
-/// Longest lifetime of a reservation. It limits how long the load of a request counts if its completion is never
-/// reported, and how long completed requests are remembered.
+/// Maximum reservation lifetime. It limits how long a request counts toward utilization if its completion is never reported,
+/// and how long completed requests are remembered.
 pub(crate) const RESERVATION_MS_MAX: u64 = 3_600_000;
 
 const _: () = {
-    // The work of all reservations is added without overflow: twice the pairs of tokens of one request are at most
-    // three times the square of its tokens.
+    // Summing all reservations' work cannot overflow: twice a request's token pairs is at most three times its token count
+    // squared.
     assert!(
         RESERVATIONS_MAX as u64 <= u64::MAX / 3 / PLACEMENT_TOKENS_MAX as u64 / PLACEMENT_TOKENS_MAX as u64
     );

@@ -1,4 +1,4 @@
-//! The request of a placement.
+//! Placement requests.
 
 use hearth_proto::Urgency;
 
@@ -6,7 +6,7 @@ use super::PLACEMENT_BLOCK_BYTES_MAX;
 use super::worker::WorkerId;
 use crate::cost::{PLACEMENT_TOKENS_MAX, RangeError, check_count};
 
-/// The length of a prompt, and the size of the worker's blocks.
+/// A prompt's length, and the worker's block size.
 ///
 /// *Invariants*: at least one token, and at least one token per block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct Prompt {
 /// A request to be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementRequest {
-    /// Size of the request's prompt, from which the cost of the prefill is estimated.
+    /// The prompt size, from which the prefill cost is estimated.
     pub prompt: Prompt,
     /// The urgency. Background prefills delay only background requests.
     pub urgency: Urgency,
@@ -29,15 +29,15 @@ pub struct PlacementRequest {
     pub preferred: Option<WorkerId>,
     /// Tokens from the start of the prompt that the preferred worker probably has, even if its events do not show them.
     pub assumed_tokens: u32,
-    /// Hash of the session or, without one, of the chain's first block. It resolves ties: equal numbers select the
-    /// same worker, and different ones spread over all.
+    /// The session hash or, without a session, the hash of the chain's first block. It breaks ties: equal values select the
+    /// same worker, and different values spread across all workers.
     pub tie_break: u64,
 }
 
 impl Prompt {
     /// Creates a prompt.
     ///
-    /// *Units*: tokens, tokens in a block, bytes of a block over all ranks of a worker.
+    /// *Units*: tokens, tokens per block, bytes per block across all the worker's ranks.
     ///
     /// # Errors
     /// [`RangeError`] if a number is zero, or above `PLACEMENT_TOKENS_MAX` or `PLACEMENT_BLOCK_BYTES_MAX`; the caller
@@ -86,7 +86,7 @@ impl Prompt {
 }
 
 impl PlacementRequest {
-    /// Creates an ordinary request of which only the prompt is known.
+    /// Creates a request for `prompt`, with defaults for all other fields.
     pub const fn new(prompt: Prompt) -> Self {
         Self {
             prompt,

@@ -1,4 +1,4 @@
-//! Reservations, and the outcomes of their changes.
+//! Reservations, and the outcomes of updating them.
 
 use hearth_proto::{Classified, ErrorKind, Urgency};
 
@@ -8,12 +8,11 @@ use super::worker::WorkerId;
 use super::{RESERVATION_MS_MAX, RESERVATIONS_MAX};
 use crate::cost::{PLACEMENT_TOKENS_MAX, PrefillWork, RangeError, check_count};
 
-/// Identifies a request in the cluster. Another placement of the same prompt is another request.
+/// Identifies a request in the cluster. Placing the same prompt again creates a different request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u128);
 
-/// The load that a worker is expected to have from one request, until the request is complete or the reservation
-/// expires.
+/// The utilization that one request is expected to add to a worker, until the request completes or the reservation expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reservation {
     /// Id of the request whose expected load this reservation records.
@@ -52,7 +51,7 @@ pub enum ChangeOutcome {
     Late,
 }
 
-/// The reason why a reservation is refused.
+/// Why a reservation was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum ReserveError {
     /// A number is out of range.

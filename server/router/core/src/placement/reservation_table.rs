@@ -1,10 +1,9 @@
-//! The load that workers are expected to have from placed requests. The number of reservations is limited, and each
-//! expires.
+//! Expected worker utilization from placed requests. The table is bounded, and every reservation expires.
 //!
-//! A caller whose placement times out continues without it, so its later reports can overtake the placement.
-//! The table therefore remembers completed requests for as long as a reservation for them could still arrive and be
-//! valid. It does the same for requests of which it only knows that the prompt is computed. If there are too many of
-//! these marks, those that expire first are dropped. A reservation that arrives after that counts until it expires.
+//! A caller whose placement times out continues without it, so its later reports can overtake the placement. The table
+//! therefore remembers completed requests for as long as a reservation for them could still arrive and be valid. It does the
+//! same for requests known only to have finished their prefill. If there are too many of these marks, those that expire first
+//! are dropped. A reservation that arrives after that counts until it expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +16,11 @@ use crate::cost::PrefillWork;
 /// this limit, the entries that expire first are dropped.
 pub(super) const RESERVATION_MARKS_MAX: usize = 131_072;
 
-/// The reservations of a router, with their total for each worker.
+/// A router's reservations, with per-worker totals.
 ///
 /// *Units*: times are in milliseconds since 1970. The caller passes in the current time.
 ///
-/// *Invariants*: the [`load`](Self::load) of a worker is exactly the sum of its live reservations.
+/// *Invariants*: a worker's [`load`](Self::load) is exactly the sum of its live reservations.
 #[derive(Clone, Debug, Default)]
 pub struct ReservationTable {
     states: BTreeMap<RequestId, ReservationState>,
@@ -30,7 +29,7 @@ pub struct ReservationTable {
     live: BTreeSet<(u64, RequestId)>,
     /// Live reservations by worker, and then by the time at which they were made.
     by_worker: BTreeSet<(WorkerId, u64, RequestId)>,
-    /// The live reservations whose caller has only guessed the end of the prefill.
+    /// The live reservations whose prefill completion is only the caller's guess.
     guessed: BTreeSet<RequestId>,
     /// Remembered requests by the time at which they are forgotten.
     marks: BTreeSet<(u64, RequestId)>,
@@ -51,12 +50,12 @@ enum ReservationState {
 }
 
 impl ReservationTable {
-    /// Adds a reservation, and counts its request in the load of its worker. A repeated reservation returns
-    /// [`ChangeOutcome::Known`], and the reservation of a completed request returns [`ChangeOutcome::Late`]. Neither
-    /// adds load.
+    /// Adds a reservation, and counts its request toward its worker's utilization. A repeated reservation returns
+    /// [`ChangeOutcome::Known`], and a reservation for a completed request returns [`ChangeOutcome::Late`]. Neither adds
+    /// utilization.
     ///
     /// # Errors
-    /// [`ReserveError`]; its kind states whether a retry can succeed. The request can be served in any case.
+    /// [`ReserveError`]; its kind indicates whether a retry can succeed. The request can be served in any case.
     pub fn reserve(&mut self, reservation: Reservation, now_ms: u64) -> Result<ChangeOutcome, ReserveError> {
         self.expire(now_ms);
         let Reservation { request, worker, .. } = reservation;
@@ -88,8 +87,8 @@ impl ReservationTable {
         Ok(ChangeOutcome::Changed)
     }
 
-    /// Records that the prompt of a request is computed, so that the prefill no longer counts as a delay for later
-    /// requests. An unknown request is remembered, because its reservation may still arrive.
+    /// Records that a request's prefill is done, so that it no longer counts as a delay for later requests. An unknown
+    /// request is remembered, because its reservation may still arrive.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         self.guessed.remove(&request);
@@ -113,7 +112,8 @@ impl ReservationTable {
         }
     }
 
-    /// Applies a caller's guess that a prompt is computed as [`Self::prefill_done`], until [`Self::correct_guesses`].
+    /// Records a caller's guess that a prefill is done. The guess acts like [`Self::prefill_done`] until
+    /// [`Self::correct_guesses`] overrides it.
     pub fn prefill_expected(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         let was_guessed = self.guessed.contains(&request);
         let outcome = self.prefill_done(request, now_ms);
@@ -123,8 +123,8 @@ impl ReservationTable {
         outcome
     }
 
-    /// Replaces the guesses about a worker's prefills by its report that `prefill_count` of them are waiting or running. An
-    /// engine serves in the order of arrival, so these are the latest requests.
+    /// Replaces the guesses about a worker's prefills with its report that `prefill_count` of them are waiting or running. An
+    /// engine serves requests in arrival order, so these are the latest requests.
     pub fn correct_guesses(&mut self, worker: WorkerId, prefill_count: u64) {
         if self.guessed.is_empty() {
             return;
@@ -140,7 +140,7 @@ impl ReservationTable {
         }
     }
 
-    /// Sets whether the prefill of a live reservation counts in the queue of its worker.
+    /// Sets whether a live reservation's prefill counts in its worker's queue.
     fn set_pending(&mut self, request: RequestId, is_pending: bool) {
         let Some(ReservationState::Live { reservation, work, .. }) = self.states.get_mut(&request) else {
             return;
@@ -153,8 +153,8 @@ impl ReservationTable {
         }
     }
 
-    /// Records that a request is complete, successfully or not, and removes its load. The table remembers the request
-    /// for a while, so that a reservation that arrives late adds no load.
+    /// Records that a request is complete, successfully or not, and releases its reservation. The table remembers the request
+    /// for a while, so that a reservation that arrives late adds no utilization.
     pub fn complete(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         let forget_ms = match self.states.get(&request) {
@@ -201,12 +201,12 @@ impl ReservationTable {
         firsts.into_iter().flatten().map(|(at_ms, _)| *at_ms).min()
     }
 
-    /// Returns the expected load of a worker.
+    /// Returns a worker's expected utilization.
     pub fn load(&self, worker: WorkerId) -> WorkerUtilization {
         self.loads.get(&worker).copied().unwrap_or_default()
     }
 
-    /// Returns the live reservation of a request.
+    /// Returns a request's live reservation.
     pub fn get(&self, request: RequestId) -> Option<&Reservation> {
         match self.states.get(&request)? {
             ReservationState::Live { reservation, .. } => Some(reservation),
@@ -230,17 +230,17 @@ impl ReservationTable {
         Some(WithdrawnReservation { reservation, is_prefilled: work == PrefillWork::NONE })
     }
 
-    /// Removes all live reservations of a worker as if they had never been made.
+    /// Removes a worker's live reservations as if they had never been made.
     pub fn withdraw_all(&mut self, worker: WorkerId) {
         for request in self.reserved_until(worker, u64::MAX) {
             self.withdraw(request);
         }
     }
 
-    /// Returns the requests whose end was probably never reported, given that their worker has only `request_count`
+    /// Returns the requests whose completion was probably never reported, given that their worker has only `request_count`
     /// requests. Only reservations up to `arrived_ms` count, because later requests may still be in flight.
     ///
-    /// The worker does not state which requests it has. Prefills are chosen first, because they delay other requests most,
+    /// The worker does not report which requests it has. Prefills are chosen first, because they delay other requests most,
     /// and then the oldest requests.
     pub fn find_lost(&self, worker: WorkerId, request_count: u64, arrived_ms: u64) -> Vec<RequestId> {
         let mut requests = self.reserved_until(worker, arrived_ms);
@@ -258,7 +258,7 @@ impl ReservationTable {
         self.by_worker.range(range).map(|(_, _, request)| *request).collect()
     }
 
-    /// Returns the live reservations, ordered by time of expiry.
+    /// Returns the live reservations, ordered by expiry time.
     pub fn iter(&self) -> impl Iterator<Item = &Reservation> {
         self.live.iter().filter_map(|(_, request)| self.get(*request))
     }
@@ -290,8 +290,8 @@ impl ReservationTable {
         }
     }
 
-    /// Stores the state of a request without a live reservation until `forget_ms`. If the limit of such requests is
-    /// reached, the one that would expire first is forgotten.
+    /// Stores the state of a request that has no live reservation until `forget_ms`. At the limit for such requests, the one
+    /// that expires first is dropped.
     fn remember(&mut self, request: RequestId, forget_ms: u64, state: ReservationState) {
         if self.marks.len() >= RESERVATION_MARKS_MAX {
             self.forget_first();

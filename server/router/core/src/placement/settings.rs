@@ -1,13 +1,13 @@
-//! Parameters of the cost function with which the router chooses a worker for a request.
+//! Parameters for the router's placement cost function.
 
-/// The parameters with which the router weighs the costs of workers for a request.
+/// The parameters that the router uses to weigh a request's cost on each worker.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PlacementSettings {
     /// Largest bonus for the worker that served the session before.
     pub affinity_s: f64,
-    /// Percentage of the time for loading and computing that is added as the cost of eviction, on a worker whose working
-    /// set just fills its memory. The cost is proportional to the working set. It exceeds 100, because sessions that do
-    /// not fit into the memory together evict each other in every turn.
+    /// Eviction cost as a percentage of the load and compute time, on a worker whose working set just fills its memory. The
+    /// cost is proportional to the working set. It exceeds 100, because sessions that do not fit in memory together evict
+    /// each other in every turn.
     pub eviction_percent: u32,
     /// Expected wait in a worker's queue, in seconds, above which the worker is overloaded.
     pub queue_max_s: f64,
@@ -21,7 +21,7 @@ pub struct PlacementSettings {
     pub output_tokens: u32,
 }
 
-/// The treatment of overloaded workers.
+/// How placement treats overloaded workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WhenFull {
     /// Compare them by their cost, like all others.

@@ -1,12 +1,13 @@
-//! Deterministic tie-breaking for choices. All inputs are arguments.
+//! Deterministic tie-breaking for worker selection. The result depends only on the arguments.
 
 use super::worker::WorkerId;
 
-/// Returns the pseudo-random weight of a worker for `number`, which is the hash of a session or of a prompt's first
-/// block. Among equally good workers, the one with the highest weight is selected. If a worker is added or removed,
-/// only the numbers that select that worker are affected.
+/// Returns a worker's pseudo-random weight for `number`, which is the hash of a session or of a prompt's first block. Among
+/// equally good workers, the one with the highest weight is selected. If a worker is added or removed, only the numbers that
+/// select that worker are affected.
 ///
-/// A router that takes over must compute the same weights, also with another build, so the function must never change.
+/// A router that takes over must compute the same weights, even if it runs a different build, so the function must never
+/// change.
 ///
 /// *Source*: D. Thaler, C. Ravishankar, Using name-based mappings to increase hit rates, 1998.
 #[inline]

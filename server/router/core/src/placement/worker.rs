@@ -1,4 +1,4 @@
-//! Workers and their load.
+//! Workers and their utilization.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ impl fmt::Display for WorkerId {
     }
 }
 
-/// The state of a worker for placements.
+/// A worker's state as seen by placement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Worker {
     /// Identifies the worker in placements and reservations.
@@ -35,7 +35,7 @@ pub struct Worker {
     pub is_offline: bool,
 }
 
-/// The load of a worker. Several loads of a worker can be added.
+/// A worker's utilization. Several values for one worker can be added up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkerUtilization {
     /// Prefills that are waiting or running.
@@ -53,7 +53,7 @@ pub struct PrefillQueue {
 }
 
 impl WorkerUtilization {
-    /// Returns the sum.
+    /// Returns the combined utilization.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         let mut sum = self;
@@ -67,19 +67,19 @@ impl WorkerUtilization {
 }
 
 impl PrefillQueue {
-    /// Adds prefills of one urgency.
+    /// Adds prefill work at the given urgency.
     pub fn add(&mut self, urgency: Urgency, work: PrefillWork) {
         let sum = &mut self.by_urgency[urgency.to_wire() as usize];
         *sum = sum.plus(work);
     }
 
-    /// Removes prefills of one urgency.
+    /// Removes prefill work at the given urgency.
     pub fn remove(&mut self, urgency: Urgency, work: PrefillWork) {
         let sum = &mut self.by_urgency[urgency.to_wire() as usize];
         *sum = sum.minus(work);
     }
 
-    /// Returns the prefills of one urgency.
+    /// Returns the prefill work at the given urgency.
     pub const fn get(&self, urgency: Urgency) -> PrefillWork {
         self.by_urgency[urgency.to_wire() as usize]
     }
@@ -87,15 +87,15 @@ impl PrefillQueue {
     /// Returns the prefills for which a new request of this urgency waits. A background request waits for all prefills.
     /// Any other request waits for all except the background prefills.
     ///
-    /// Normal prefills delay an urgent request too. Engines reorder only their waiting requests, and a long prompt that
-    /// has begun can take minutes.
+    /// Normal prefills delay an urgent request too. Engines reorder only their waiting requests, and a long prompt that has
+    /// started can take minutes.
     pub fn ahead_of(&self, urgency: Urgency) -> PrefillWork {
         let urgency_min = urgency.min(Urgency::Normal);
         let ahead = Urgency::ALL.into_iter().filter(|other| *other >= urgency_min);
         ahead.fold(PrefillWork::NONE, |sum, other| sum.plus(self.get(other)))
     }
 
-    /// Returns all prefills.
+    /// Returns the total prefill work across all urgencies.
     pub fn total(&self) -> PrefillWork {
         self.ahead_of(Urgency::Background)
     }

@@ -1,14 +1,14 @@
 //! The gateway's queue, which decides when a request is sent to an engine, and which one is next.
 //!
-//! Engines serve their own queues in the order of arrival. Under overload, each waiting request then loses its stored blocks to
-//! the requests ahead of it, and a tenant with many requests delays all others. A rank therefore receives only enough requests
-//! to stay busy ([`RankLimits`]), and the others wait here. The next request is chosen by:
+//! Engines serve their own queues in arrival order. Under overload, each waiting request then loses its stored blocks to the
+//! requests ahead of it, and a tenant with many requests delays all others. A rank therefore receives only enough requests to
+//! stay busy ([`RankLimits`]), and the others wait here. The next request is chosen by:
 //!
-//! 1. its tenant, which has had the fewest running requests for its weight;
-//! 2. its precedence among the requests of that tenant;
-//! 3. its uncached tokens, above all the evicted ones, less a credit for its wait.
+//! 1. its tenant: the one that has had the fewest running requests relative to its weight goes first;
+//! 2. its precedence among that tenant's requests;
+//! 3. its uncached tokens, especially evicted ones, minus a credit for waiting.
 //!
-//! The queue leaves the choice of a rank to the placement. A request passes through these calls:
+//! The queue leaves rank selection to placement. A request passes through these calls:
 //!
 //! ```text
 //! add ──► start_next ──► place ──► record_output ──► remove
@@ -32,16 +32,16 @@ use self::ranks::{RankCharge, Ranks};
 pub use self::tenant::TenantShare;
 use self::tenant::{QueuePosition, TenantQueue};
 
-/// Largest number of waiting requests of all tenants, beyond those that the engines' limits of requests would allow to run.
+/// Maximum waiting requests across all tenants, beyond those that the engines' request limits would allow to run.
 const WAITING_MAX: usize = 8_192;
-/// Largest number of such waiting requests of one tenant.
+/// The per-tenant counterpart of `WAITING_MAX`.
 const TENANT_WAITING_MAX: usize = 1_024;
-/// The waiting requests together gain this credit for each uncached token that is placed. Evicted prompts that start because of
-/// their age therefore take at most this share of the prefills, however many wait. A credit for each second of waiting would return
-/// to the order of arrival when the queue is long.
+/// The waiting requests together gain this credit for each uncached token that is placed. Evicted prompts that start because
+/// of their age therefore take at most this share of the prefills, however many wait. A credit for each second of waiting
+/// would degrade to arrival order when the queue is long.
 const CREDIT_SHARE: f64 = 0.5;
 /// A new token counts this many times less than an evicted one. It has to be computed in any order, whereas the tokens of
-/// evicted prompts displace stored ones. While the store keeps all sessions, the order is therefore close to that of arrival.
+/// evicted prompts displace stored ones. While the store keeps all sessions, the order is therefore close to arrival order.
 const NEW_TOKEN_DIVISOR: u32 = 16;
 /// A started request returns to the line if its uncached tokens exceed twice their estimate by this number.
 const LOST_TOKENS_MIN: u32 = 256;
@@ -50,7 +50,8 @@ const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// Longest pause between two such refreshes. A full store still keeps its blocks for several times as long.
 const REFRESH_PAUSE_MAX: Duration = Duration::from_secs(16);
 
-/// The waiting and the running requests for one set of engines. The greatest `Precedence` of a tenant starts first.
+/// The waiting and running requests for one set of engines. Within a tenant, the request with the highest `Precedence` starts
+/// first.
 ///
 /// *Units*: times are in milliseconds of a monotonic clock.
 #[derive(Debug)]
@@ -80,7 +81,8 @@ pub struct QueuedRequest<Precedence> {
     pub precedence: Precedence,
     /// The engines that may serve it.
     pub engines: EngineNames,
-    /// The number of answers that it generates; at least 1. Each counts as a running request of its tenant and its rank.
+    /// The number of outputs that the request generates; at least 1. Each counts as a running request for its tenant and its
+    /// rank.
     pub choices: usize,
     /// An estimate of the prompt tokens that an engine has to compute.
     pub uncached_tokens: u32,
@@ -88,7 +90,7 @@ pub struct QueuedRequest<Precedence> {
     pub new_tokens: u32,
 }
 
-/// Too many requests wait. The client retries later.
+/// Too many requests are waiting. The client retries later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{tenant_waiting} requests are waiting for engines; retry later")]
 pub struct QueueFull {
@@ -129,29 +131,29 @@ impl<Precedence> Default for RequestQueue<Precedence> {
 }
 
 impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
-    /// Replaces the ranks of the engines. Lower limits end no running request.
+    /// Replaces the set of engine ranks. Lowering a limit does not cancel running requests.
     pub fn set_ranks(&mut self, ranks: impl IntoIterator<Item = (RankId, RankLimits)>) {
         self.ranks.replace(ranks);
     }
 
-    /// Corrects the budget of a rank with its engine's report of how many requests wait for its capacity. Reports are
-    /// expected once a second.
+    /// Corrects a rank's budget with the number of waiting requests that its engine reports. Reports are expected once a
+    /// second.
     pub fn report_waiting(&mut self, rank: &RankId, waiting_requests: usize) {
         let has_backlog = self.counts().1 > 0;
         self.ranks.report(rank, waiting_requests, has_backlog);
     }
 
-    /// Returns the number of ranks that work.
+    /// Returns the number of available ranks.
     pub fn available_rank_count(&self) -> usize {
         self.ranks.available_count()
     }
 
-    /// Returns whether no request waits, and a rank computes no prompt of this queue.
+    /// Returns whether no request is waiting and the rank has no prefill from this queue in progress.
     pub fn is_idle(&self, rank: &RankId) -> bool {
         self.counts().1 == 0 && self.ranks.is_idle(rank)
     }
 
-    /// Returns the numbers of running requests and of all others.
+    /// Returns the number of running requests, and the number of all other requests.
     pub fn counts(&self) -> (usize, usize) {
         (self.running_count, self.requests.len() - self.running_count)
     }
@@ -185,19 +187,19 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         Ok(self.last_ticket)
     }
 
-    /// Returns the estimate of a request's uncached tokens.
+    /// Returns a request's estimated uncached token count.
     pub fn uncached_tokens(&self, ticket: Ticket) -> u32 {
         self.requests[&ticket].request.uncached_tokens
     }
 
-    /// Replaces the estimate of a waiting request's uncached tokens.
+    /// Updates a waiting request's estimated uncached token count.
     pub fn set_uncached_tokens(&mut self, ticket: Ticket, uncached_tokens: u32) {
         let (entry, _) = find(&mut self.requests, &mut self.tenants, ticket);
         entry.is_estimated |= !matches!(entry.stage, RequestStage::Running(_));
         self.change_waiting(ticket, |request| request.uncached_tokens = uncached_tokens);
     }
 
-    /// Returns whether the uncached tokens of a request were estimated while it waited.
+    /// Returns whether a request's uncached tokens were estimated while it waited.
     pub fn is_estimated(&self, ticket: Ticket) -> bool {
         self.requests[&ticket].is_estimated
     }
@@ -229,8 +231,8 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         Some(ticket)
     }
 
-    /// Starts a request that needs no prefill, whatever the budgets of the ranks are. Returns whether it runs, which only the
-    /// limits of running requests prevent.
+    /// Starts a request that needs no prefill, regardless of the rank budgets. Returns whether it is running; only the limits
+    /// on running requests can prevent that.
     pub fn start_without_budget(&mut self, ticket: Ticket, now_ms: u64) -> bool {
         let QueueEntry { request, stage, .. } = &self.requests[&ticket];
         if matches!(stage, RequestStage::Running(_)) {
@@ -250,8 +252,8 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         self.tenants[&request.tenant].is_among_next(&request.engines, ticket, count)
     }
 
-    /// Returns the ranks that have capacity for a started request, on one of which it should be placed; `None` if no request
-    /// waits. The placement is then free, because a busy rank may have the prompt cached.
+    /// Returns the ranks that have capacity for a started request, which should be placed on one of them. Returns `None` if
+    /// no request is waiting: placement is then unrestricted, because a busy rank may have the prompt cached.
     pub fn contested_ranks(&self, ticket: Ticket) -> Option<Vec<RankId>> {
         let QueueEntry { request, stage: RequestStage::Running(charge), .. } = &self.requests[&ticket] else {
             return None;
@@ -259,8 +261,8 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         (self.counts().1 > 0).then(|| self.ranks.with_capacity(&request.engines, charge))
     }
 
-    /// Suspends a started request if it has lost many blocks since its estimate while others wait, and returns whether it has.
-    /// Otherwise the requests behind it would lose theirs too, and all would start in the order of arrival.
+    /// Suspends a started request if it has lost many blocks since its estimate while others wait, and returns whether it was
+    /// suspended. Otherwise the requests behind it would lose theirs too, and all would start in arrival order.
     pub fn defer_if_evicted(&mut self, ticket: Ticket, uncached_tokens: u32, now_ms: u64) -> bool {
         let has_backlog = self.counts().1 > 0;
         let (entry, _) = find(&mut self.requests, &mut self.tenants, ticket);
@@ -293,7 +295,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         }
     }
 
-    /// Records the first output of a request, which releases its share of the rank's budget.
+    /// Records a request's first output, which releases its share of the rank's budget.
     pub fn record_output(&mut self, ticket: Ticket) {
         if let Some(QueueEntry { stage: RequestStage::Running(charge), .. }) = self.requests.get_mut(&ticket)
         {
@@ -301,7 +303,8 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         }
     }
 
-    /// Takes a request out of the line, or releases all that it holds. It keeps its age for [`resume`](Self::resume).
+    /// Takes a waiting request out of the queue, or releases everything that a started request holds. The request keeps its
+    /// age for [`resume`](Self::resume).
     pub fn suspend(&mut self, ticket: Ticket, now_ms: u64) {
         let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
         match std::mem::replace(&mut entry.stage, RequestStage::Suspended) {
@@ -315,7 +318,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         }
     }
 
-    /// Lets a suspended request wait for its start again.
+    /// Returns a suspended request to the queue.
     pub fn resume(&mut self, ticket: Ticket) {
         let (entry, tenant) = find(&mut self.requests, &mut self.tenants, ticket);
         if matches!(entry.stage, RequestStage::Suspended) {
@@ -363,7 +366,7 @@ impl<Precedence: Copy + Ord> RequestQueue<Precedence> {
         self.tenants.get(tenant).map_or(0, |tenant| tenant.request_count - tenant.running_count())
     }
 
-    /// Returns how many further requests of a tenant the limits of running requests allow.
+    /// Returns how many more requests a tenant may start under the limits on running requests.
     fn free_places(&self, tenant: &str, share: TenantShare) -> usize {
         let tenant_running = self.tenants.get(tenant).map_or(0, TenantQueue::running_choices);
         let engine_places = self.ranks.requests_max().saturating_sub(self.running_count);
@@ -393,8 +396,8 @@ fn find<'a, Precedence>(
     (entry, tenant)
 }
 
-/// Returns the time until the stored blocks of a prompt that has `waited` are marked as used again. The pause doubles, so
-/// short waits cost no call, and long ones few.
+/// Returns the delay before a prompt's stored blocks are marked as used again, given how long it has `waited`. The delay
+/// doubles, so short waits cost no calls and long waits only a few.
 pub fn refresh_pause(waited: Duration) -> Duration {
     waited.clamp(REFRESH_PAUSE_MIN, REFRESH_PAUSE_MAX)
 }

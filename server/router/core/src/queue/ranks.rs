@@ -1,14 +1,14 @@
-//! The budgets of the ranks, which decide whether a rank needs a further request to stay busy.
+//! Per-rank budgets, which determine whether a rank needs another request to stay busy.
 //!
-//! A budget counts only the requests of this queue, and their outputs release it. Other callers and late reports therefore
-//! cannot leave an engine idle.
+//! A budget counts only this queue's requests, and their outputs release it. Other callers and late reports therefore cannot
+//! leave an engine idle.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The budget of a rank in steps: one that it computes, and one that is ready afterwards.
 const BUDGET_STEPS: u64 = 2;
-/// The requests without output that a rank may always have, whatever its engine reports.
+/// The number of requests without output that a rank may always have, regardless of what its engine reports.
 pub const QUEUED_REQUESTS_MIN: usize = 4;
 
 /// The sorted names of the engines that may serve a request; `None` for all engines.
@@ -23,7 +23,7 @@ pub struct RankId {
     pub index: usize,
 }
 
-/// How much work a rank takes.
+/// Limits on how much work a rank accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankLimits {
     /// Whether the rank works. Other ranks count only for a request that has no available one.
@@ -65,11 +65,11 @@ struct RankUtilization {
     requests: usize,
     /// The charged tokens of the prompts that are not computed yet.
     prefill_tokens: u64,
-    /// The requests without output. A response that is not streamed has none until its end.
+    /// Requests with no output yet. A non-streaming response has none until it completes.
     silent_requests: usize,
     /// How many of these probably wait in the engine.
     queued_requests: usize,
-    /// The limit of `queued_requests` after the engine has reported a queue. The budget of tokens alone would let hundreds of
+    /// The limit on `queued_requests` after the engine has reported a queue. The token budget alone would let hundreds of
     /// short prompts wait in an engine whose batch or memory is full.
     queued_max: Option<usize>,
     outputs_since_report: usize,
@@ -87,7 +87,7 @@ impl Ranks {
         self.available_count
     }
 
-    /// Returns the sum of the limits of requests.
+    /// Returns the sum of the ranks' request limits.
     pub(super) fn requests_max(&self) -> usize {
         self.requests_max
     }

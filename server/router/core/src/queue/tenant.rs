@@ -1,14 +1,15 @@
-//! The waiting requests of one tenant in their order, and the tenant's use of the engines.
+//! One tenant's ordered waiting requests, and its engine usage.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EngineNames, Ticket};
 
-/// Time constant of the average of a tenant's running requests. The current number alone is too coarse for weights on engines
+/// Time constant for averaging a tenant's running requests. The current count alone is too coarse to apply weights on engines
 /// that run few requests.
 const AVERAGE_MS: f64 = 10_000.0;
-/// Weight of the current number of running requests beside that average. It alternates the tenants within a burst of starts.
+/// Weight given to the current running request count, in addition to the average. It makes tenants alternate within a burst
+/// of starts.
 const CURRENT_WEIGHT: f64 = 0.05;
 /// After this many starts have overtaken the oldest request, it starts. Cached prompts give the others almost no credit.
 const OVERTAKES_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! The prefix hashes of vLLM and SGLang. The test suites of the engines compare them with the engines' own.
+//! Reimplementations of vLLM's and SGLang's prefix hashes. The engine test suites compare them with the originals.
 //!
 //! *Source*: `hash_block_tokens` of vLLM 0.32 and 0.36; `get_storage_hash_str` of SGLang 1.0.
 
@@ -12,8 +12,8 @@ use ring::digest::{SHA256, digest};
 /// The hash of all tokens up to the end of a block.
 pub(super) type EngineHash = [u8; 32];
 
-/// Everything of a request on which its hashes depend. The hashes of a prompt with a picture are right up to the
-/// picture, and name no stored block from there on.
+/// All request inputs that affect a prompt's hashes. For a prompt with an image, the hashes are correct up to the image, and
+/// match no stored block from there on.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HashedPrompt<'a> {
     /// The token ids from the start of the prompt.
@@ -105,8 +105,8 @@ pub(super) fn sglang_hashes(
     hashes
 }
 
-/// Returns the hash that SGLang uses as the parent of the first page of a salted prompt. In SGLang's encoding, the
-/// bytes `[0, 1]` state that the prompt has no extra key but has a salt.
+/// Returns the hash that SGLang uses as the parent of a salted prompt's first page. In SGLang's encoding, the bytes `[0, 1]`
+/// mean that the prompt has no extra key but has a salt.
 fn sglang_root(salt: &str) -> EngineHash {
     let length = (salt.len() as u64).to_le_bytes();
     sha256(&[b"sglang-cache-namespace-v1", &[0, 1][..], &length, salt.as_bytes()].concat())

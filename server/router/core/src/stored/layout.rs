@@ -8,13 +8,13 @@ use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 
 use super::engine_hashes::{EngineHash, HashedPrompt, sglang_hashes, vllm_hashes};
 
-/// Limit of the series of a layout. A model has a few groups of layers.
+/// Maximum series per layout. A model has only a few layer groups.
 const SERIES_MAX: usize = 16;
 /// Limit of the tokens that a draft model reads ahead.
 const LOOKAHEAD_TOKENS_MAX: u32 = 16;
-/// Limit of the hashes of one prompt, as for the queries of a partition. Later tokens count as not stored.
+/// Maximum hashes per prompt, the same as for partition queries. Later tokens count as not stored.
 const HASHES_MAX: usize = 65_536;
-/// Bytes of a prefix hash that remain for the prefix and the suffix of a series, beside a hash and an adapter's id.
+/// Bytes left in a prefix hash for a series' prefix and suffix, after the hash and the adapter id.
 const AFFIX_BYTES_MAX: usize = PREFIX_HASH_BYTES_MAX - 32 - 16;
 
 /// A layout whose keys can be computed from tokens.
@@ -36,8 +36,8 @@ struct CheckedSeries {
 
 /// The keys under which an engine stores one prompt.
 ///
-/// A block may be stored in several parts, and these are the keys of the first part. Nodes evict the parts of a segment
-/// together, and the lookup would otherwise grow with the number of GPUs.
+/// A block may be stored in several parts, and these are the keys of the first part. Nodes evict a segment's parts together,
+/// and the lookup would otherwise grow with the number of GPUs.
 #[derive(Debug)]
 pub struct PromptKeys {
     layout: StoredLayout,
@@ -46,10 +46,10 @@ pub struct PromptKeys {
     prompt_tokens: u32,
 }
 
-/// Blocks of one series of a prompt, from which the keys of all their parts follow.
+/// A prompt's blocks in one series, from which the keys for all their parts are derived.
 #[derive(Debug)]
 pub struct SeriesBlocks {
-    /// The keys of the whole blocks, in the order of the prompt. Only their parts are stored.
+    /// The whole-block keys, in prompt order. Only the blocks' parts are stored.
     pub keys: Vec<BlockKey>,
     /// Whether the blocks are snapshots, of which an engine stores only a few.
     pub is_checkpoint: bool,
@@ -70,13 +70,13 @@ enum EngineHashFunction {
     Sglang,
 }
 
-/// The reason why the keys of a layout cannot be computed.
+/// Why a layout's keys cannot be computed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     /// The engine hashes in a way that the router does not repeat. Only its events show its blocks.
     #[error("the hashes of the engine cannot be computed from tokens")]
     UnknownHashes,
-    /// A field is out of range, which is a defect of the engine's adapter.
+    /// A field is out of range, which indicates a bug in the engine's adapter.
     #[error("the layout has an invalid {0}")]
     Invalid(&'static str),
 }
@@ -148,8 +148,8 @@ impl PromptKeys {
         self.in_series(&self.layout.series[0], 0..self.prompt_tokens)
     }
 
-    /// Returns the hashes with which the engine's KV events name the prompt's blocks of `block_tokens` tokens. The result
-    /// is empty if the engine has no hashes at these positions.
+    /// Returns the hashes that the engine's KV events use for the prompt's `block_tokens`-token blocks. The result is empty
+    /// if the engine has no hashes at these positions.
     ///
     /// *Source*: `maybe_convert_block_hash` of vLLM 0.32 and 0.36; `hash_str_to_int64` of SGLang 1.0.
     pub fn event_hashes(&self, block_tokens: u32) -> Vec<u64> {
@@ -168,11 +168,11 @@ impl PromptKeys {
         block_hashes.map(shorten).collect()
     }
 
-    /// Returns how many tokens from the start of the prompt an engine can load. `has_segment` states for each of the
+    /// Returns how many leading prompt tokens an engine can load. `has_segment` indicates for each of the
     /// [`segments`](Self::segments) whether a node has it, and `look_up` returns the same for other keys.
     ///
-    /// A load needs all complete segments before its end. It ends at a position where the snapshots of all series are
-    /// stored. If the model needs no snapshots, it can also end after a segment.
+    /// A load needs all complete segments before its end. It ends at a position where every series has a stored snapshot. If
+    /// the model needs no snapshots, it can also end after a segment.
     pub fn loadable_tokens(&self, has_segment: &[bool], look_up: impl Fn(&[BlockKey]) -> Vec<bool>) -> u32 {
         let mut tokens_max = self.prompt_tokens;
         let mut snapshot_series = Vec::new();
@@ -211,7 +211,7 @@ impl PromptKeys {
         0
     }
 
-    /// Returns the key of the snapshot that has the last tokens of a load, if the load ends within a segment.
+    /// Returns the key of the snapshot that contains a load's last tokens, if the load ends within a segment.
     pub fn tail(&self, loadable_tokens: u32) -> Option<BlockKey> {
         if loadable_tokens.is_multiple_of(self.layout.segment_tokens()) {
             return None;
@@ -259,7 +259,7 @@ impl PromptKeys {
         Some((skipped_keys + index as u32 + 1) * interval_tokens)
     }
 
-    /// Returns the keys of the first parts of the blocks of a series whose last token is among `tokens`.
+    /// Returns the first-part keys for the blocks in a series whose last token is among `tokens`.
     fn in_series(&self, checked: &CheckedSeries, tokens: Range<u32>) -> Vec<BlockKey> {
         self.blocks_in(checked, tokens).first_parts()
     }
@@ -290,17 +290,17 @@ impl PromptKeys {
 }
 
 impl SeriesBlocks {
-    /// Returns the key of the first part of each block, which shows whether the block is stored.
+    /// Returns the key of each block's first part, which shows whether the block is stored.
     pub fn first_parts(&self) -> Vec<BlockKey> {
         self.keys.iter().map(|key| key.part(0, self.parts)).collect()
     }
 
-    /// Returns how many blocks have at most [`CHAIN_BLOCKS_MAX`] stored parts, which is the limit of a call to a node.
+    /// Returns how many blocks fit in one call to a node, which is limited to [`CHAIN_BLOCKS_MAX`] stored parts.
     pub fn batch_len(&self) -> usize {
         CHAIN_BLOCKS_MAX / usize::from(self.stored_parts)
     }
 
-    /// Returns the keys of all stored parts of some of the [`keys`](Self::keys).
+    /// Returns the keys of all stored parts for a subset of [`keys`](Self::keys).
     pub fn parts_of(&self, keys: &[BlockKey]) -> Vec<BlockKey> {
         keys.iter().flat_map(|key| (0..self.stored_parts).map(|part| key.part(part, self.parts))).collect()
     }

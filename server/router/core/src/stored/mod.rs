@@ -1,9 +1,9 @@
 //! The part of a prompt that is stored in Hearth.
 //!
-//! Engines store blocks under their own hashes. [`StoredLayout`] repeats these hashes from the tokens of a prompt and
-//! returns its keys. The caller looks them up in the directory, and collects the replicas in a [`StoredPrefix`].
+//! Engines store blocks under their own hashes. [`StoredLayout`] recomputes these hashes from a prompt's tokens and returns
+//! its keys. The caller looks them up in the directory, and collects the replicas in a [`StoredPrefix`].
 //!
-//! A wrong key is only a miss in the router's prediction: engines never use the keys of this module.
+//! A wrong key only makes the router predict a miss: engines never use this module's keys.
 
 mod engine_hashes;
 mod layout;

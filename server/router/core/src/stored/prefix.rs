@@ -1,4 +1,4 @@
-//! The stored prefix of a prompt, and the nodes and tiers that have its segments.
+//! A prompt's stored prefix, and the nodes and tiers that hold its segments.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use hearth_proto::{NodeId, Tier};
 
 use crate::placement::Origin;
 
-/// The tokens from the start of a prompt that can be loaded from the nodes.
+/// The leading prompt tokens that can be loaded from the nodes.
 ///
-/// Each segment is on the node of the engine that has computed it. The system prompt of a session is therefore often on
-/// one node and the rest on another, and the cost of a load depends on every segment.
+/// Each segment is stored on the local node of the engine that computed it. A session's system prompt is therefore often on
+/// one node and the rest on another, and the load cost depends on every segment.
 #[derive(Clone, Debug)]
 pub struct StoredPrefix {
     tokens: u32,
@@ -18,7 +18,7 @@ pub struct StoredPrefix {
     is_only_on_disk: Vec<bool>,
     /// For each position, the number of such segments before it.
     only_on_disk_before: Vec<u32>,
-    /// The positions of those of these segments that are only in remote storage, in ascending order.
+    /// The positions of the segments that are only in remote storage, in ascending order.
     only_remote: Vec<u32>,
     /// The segments of each node, in ascending order.
     nodes: BTreeMap<NodeId, Vec<HeldSegment>>,
@@ -50,7 +50,7 @@ pub struct StoreSources {
     pub own_memory_blocks: u32,
     /// Blocks on its disks.
     pub own_disk_blocks: u32,
-    /// Blocks that it lacks, and that another node has in memory.
+    /// Blocks that the local node is missing, and that another node has in memory.
     pub other_memory_blocks: u32,
     /// Further blocks that are on the disks of other nodes.
     pub other_disk_blocks: u32,
@@ -59,9 +59,9 @@ pub struct StoreSources {
 }
 
 impl StoredPrefix {
-    /// Creates the prefix for a prompt whose first `tokens` tokens can be loaded. `segments` yields, for each segment
-    /// of the prompt, the node and tier of each replica. Segments beyond the prefix are ignored. A snapshot stands for
-    /// the segment in which the prefix ends.
+    /// Creates the prefix for a prompt whose first `tokens` tokens can be loaded. `segments` yields, each replica's node and
+    /// tier for every segment in the prompt. Segments beyond the prefix are ignored. A snapshot stands for the segment in
+    /// which the prefix ends.
     pub fn new<R: IntoIterator<Item = (NodeId, Tier)>>(
         tokens: u32,
         segment_tokens: u32,
@@ -110,7 +110,7 @@ impl StoredPrefix {
         }
     }
 
-    /// Returns the length of the prefix in tokens.
+    /// Returns the prefix length in tokens.
     pub fn tokens(&self) -> u32 {
         self.tokens
     }
@@ -120,8 +120,8 @@ impl StoredPrefix {
         self.segment_tokens
     }
 
-    /// Returns how many tokens of the prefix all nodes have together. The prefix in memory ends at the first segment
-    /// that is only on disks.
+    /// Returns how many prefix tokens the cluster holds across all nodes. The in-memory prefix ends at the first segment that
+    /// is only on disk.
     pub fn in_cluster(&self) -> HeldTokens {
         let first_on_disk = self.is_only_on_disk.iter().position(|is_only_on_disk| *is_only_on_disk);
         let memory_prefix = match first_on_disk {
@@ -136,7 +136,7 @@ impl StoredPrefix {
         self.nodes.keys().copied()
     }
 
-    /// Returns how many tokens of the prefix one node has.
+    /// Returns how many prefix tokens one node holds.
     pub fn on_node(&self, node: NodeId) -> HeldTokens {
         let held = self.segments_of(node);
         let gapless =
@@ -159,9 +159,9 @@ impl StoredPrefix {
         starts.map(|start| self.segment_tokens.min(self.tokens - start)).sum()
     }
 
-    /// Returns how many blocks of the prefix a worker would load from each source: the memory or the disks of `node`,
-    /// which is the node on the worker's host, or the memory or the disks of other nodes. The worker already has the
-    /// blocks before `first_block`, and each block has `block_tokens` tokens.
+    /// Returns how many prefix blocks a worker would load from each source: memory or disk on `node`, which is the worker's
+    /// local node, or memory or disk on other nodes. The worker already has the blocks before `first_block`, and each block
+    /// has `block_tokens` tokens.
     pub fn sources(&self, node: Option<NodeId>, first_block: u32, block_tokens: u32) -> StoreSources {
         let mut sources = StoreSources { node, ..StoreSources::default() };
         let blocks = (self.tokens / block_tokens).saturating_sub(first_block);
@@ -186,14 +186,14 @@ impl StoredPrefix {
                 own_disk += 1;
             }
             if self.is_only_on_disk[segment.position as usize] {
-                // The worker loads this segment from its own node, so it does not count for the disks of other nodes.
+                // The worker loads this segment from its local node, so it does not count toward other nodes' disks.
                 other_disk -= 1;
             }
         }
 
-        // Convert the counts of segments to blocks. The first segment may be needed only in part, and the last one may
-        // be incomplete, so each source gets a proportional share of `blocks`. The shares are computed
-        // from running totals, so that rounding errors do not add up.
+        // Convert the segment counts to blocks. The first segment may be needed only in part, and the last one may be
+        // incomplete, so each source gets a proportional share of `blocks`. The shares are computed from running totals, so
+        // that rounding errors do not add up.
         let segments = (end - first).max(1);
         sources.own_memory_blocks = share(blocks, own_memory, segments);
         sources.own_disk_blocks = share(blocks, own_memory + own_disk, segments) - sources.own_memory_blocks;
@@ -222,13 +222,12 @@ impl StoreSources {
             + self.remote_blocks
     }
 
-    /// Returns the number of blocks on the node of the worker's host.
+    /// Returns the number of blocks on the worker's local node.
     pub fn own_blocks(&self) -> u32 {
         self.own_memory_blocks + self.own_disk_blocks
     }
 
-    /// Returns the origin, the tier and the number of blocks of each source that has any, the usually slowest source
-    /// first.
+    /// Returns the origin, tier and block count for each non-empty source, starting with the one that is usually slowest.
     pub(crate) fn slowest_first(&self) -> impl Iterator<Item = (Origin, Tier, u32)> {
         let all = [
             (Origin::Cluster, Tier::Remote, self.remote_blocks),

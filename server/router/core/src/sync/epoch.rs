@@ -96,7 +96,7 @@ impl std::ops::Deref for OwnedWords {
 /// Returns the address of a word in the array at `array_address`.
 #[inline]
 fn word_address(array_address: usize, word_index: usize) -> usize {
-    // `crossbeam_epoch` stores the length of the array in front of the first word.
+    // `crossbeam_epoch` stores the array length before the first word.
     let offset_bytes = word_index.wrapping_add(1).wrapping_mul(size_of::<u64>());
     array_address.wrapping_add(offset_bytes)
 }

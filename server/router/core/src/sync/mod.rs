@@ -1,8 +1,7 @@
-//! Synchronization primitives of the crate.
+//! The crate's synchronization primitives.
 //!
-//! They are those of the standard library and parking_lot or, with the feature `shuttle`, replacements that let a test choose the
-//! next thread at each operation. shuttle simulates sequentially consistent memory only; miri tests the weaker memory
-//! orders.
+//! They come from the standard library and parking_lot. With the `shuttle` feature, replacements let a test choose the next
+//! thread at each operation. shuttle simulates sequentially consistent memory only; miri tests the weaker memory orders.
 
 pub(crate) mod epoch;
 

@@ -1,16 +1,16 @@
-//! Ids of workers, families and sessions. They are hashes of names, so they do not change when another node becomes the router.
+//! Worker, family and session ids. They are name hashes, so they do not change when another node becomes the router.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::catalog::{PartitionKey, WorkerKey};
 use crate::placement::WorkerId;
 
-/// Identifies a family: the workers of one namespace, model and tenant, with any adapter. New workers start with the
+/// Identifies a family: the workers that share a namespace, model and tenant, with any adapter. New workers start with the
 /// speeds that their family has learned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FamilyId(pub u64);
 
-/// The ids of a worker and of its family. A process that serves several adapters is one worker.
+/// A worker id and its family id. A process that serves several adapters is one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerRef {
     /// The worker.
@@ -26,7 +26,7 @@ impl FamilyId {
         Self(xxh3_64_with_seed(partition.model().as_bytes(), tenant))
     }
 
-    /// Returns the ids of a worker of this family.
+    /// Returns the ids for a worker in this family.
     pub fn worker(self, key: &WorkerKey) -> WorkerRef {
         let rank_hash = xxh3_64_with_seed(&key.dp_rank().to_le_bytes(), self.0);
         let id = WorkerId(xxh3_64_with_seed(key.instance().as_bytes(), rank_hash));
@@ -34,7 +34,7 @@ impl FamilyId {
     }
 }
 
-/// Hashes the name of a session to its id. The hash is seeded with the partition's family, so equal names in different
+/// Hashes a session name to a session id. The hash is seeded with the partition's family, so equal names in different
 /// families get different ids.
 pub fn session_id(partition: &PartitionKey, session: &str) -> u64 {
     xxh3_64_with_seed(session.as_bytes(), FamilyId::of(partition).0)

@@ -1,6 +1,6 @@
 //! Speeds at which workers load blocks from each source.
 //!
-//! A *link* is the way from one source to a worker. The router learns one speed for each link.
+//! A *link* is the path from one source to a worker. The router learns one speed per link.
 
 use hearth_proto::{NodeId, Tier};
 
@@ -8,7 +8,7 @@ use crate::placement::{
     LinkError, LinkId, LinkModels, LinkSpeed, Origin, PathId, RangeError, TransferReport, WorkerId,
 };
 
-/// Arbitrary constants that are XORed with the id of a worker or a node, so that the paths of the origins differ.
+/// Arbitrary constants that are XORed with a worker id or a node id, so that each origin has a distinct path.
 const OWN_NODE: u64 = 0xbb67_ae85_84ca_a73b;
 const CLUSTER: u64 = 0x6a09_e667_f3bc_c908;
 
@@ -28,7 +28,7 @@ pub(super) struct LoadSpeeds {
 }
 
 impl SourceTier {
-    /// Returns whether loading from this source runs at the speed of memory rather than of a disk.
+    /// Returns whether this source loads at memory speed rather than disk speed.
     pub(super) const fn is_memory(self) -> bool {
         match self.tier {
             Tier::Gpu | Tier::Host => true,
@@ -36,10 +36,10 @@ impl SourceTier {
         }
     }
 
-    /// Returns the link from this source to a worker, whose host has the storage node `node`.
+    /// Returns the link from this source to a worker, whose local node is `node`.
     ///
-    /// The workers of a host share its network, so the link from the rest of the cluster is identified by `node` if
-    /// that is known. Its speed then survives the restart of an engine. All other links are identified by the worker.
+    /// The workers on a host share its network, so the link from the rest of the cluster is identified by `node` if that is
+    /// known. Its speed then survives an engine restart. All other links are identified by the worker.
     pub(super) fn link(self, worker: WorkerId, node: Option<NodeId>) -> LinkId {
         let path = match self.origin {
             Origin::Worker => worker.0,
@@ -72,13 +72,13 @@ impl SourceTier {
 }
 
 impl LoadSpeeds {
-    /// Returns the speed of a link, or the prior of its source if the link is unknown.
+    /// Returns a link's speed, or the source's prior if the link is unknown.
     pub(super) fn speed(&self, source_tier: SourceTier, link: LinkId) -> LinkSpeed {
         self.links.speed(link).unwrap_or_else(|| source_tier.prior())
     }
 
-    /// Learns the speed of a link from a measured transfer. The transfer is ignored if its link is new and the limit on
-    /// the number of links is reached.
+    /// Learns a link's speed from a measured transfer. The transfer is ignored if the link is new and the link limit is
+    /// reached.
     pub(super) fn report(
         &mut self,
         source_tier: SourceTier,

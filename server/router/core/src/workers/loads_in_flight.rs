@@ -1,4 +1,4 @@
-//! Transfers that placed requests have started, until they end or time out.
+//! Transfers that placed requests have started, tracked until they finish or time out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use smallvec::SmallVec;
 use super::load_speeds::LoadSpeeds;
 use crate::placement::{LOAD_SOURCES_MAX, LinkId, RESERVATIONS_MAX, RequestId};
 
-/// Time after which a transfer counts as ended if no report ends it, so that a lost report does not make its link
-/// appear busy for ever.
+/// Timeout for a transfer whose completion is never reported, so that a lost report does not make its link appear busy
+/// forever.
 const LOAD_IN_FLIGHT_MS_MAX: u64 = 30_000;
 
 /// The bytes that one request loads over each link.
@@ -69,7 +69,7 @@ impl LoadsInFlight {
         }
     }
 
-    /// Ends all transfers that have timed out.
+    /// Stops counting the transfers that have timed out.
     pub(super) fn expire(&mut self, speeds: &mut LoadSpeeds, now_ms: u64) {
         while let Some(&(ends_ms, request)) = self.ends.first()
             && ends_ms <= now_ms

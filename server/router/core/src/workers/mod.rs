@@ -1,7 +1,7 @@
-//! State of the workers, and the entry point for placements.
+//! Worker state, and the entry point for placements.
 //!
-//! The module owns the speeds that are learned from reports, the load that workers report and that placements add,
-//! the last worker of each session, the working sets, and the transfers in flight. It does not know which worker holds which blocks;
+//! The module owns the speeds learned from reports, the utilization that workers report and that placements add, each
+//! session's last worker, the working sets, and the transfers in flight. It does not know which worker holds which blocks;
 //! the caller passes this with the candidates.
 //!
 //! It has no clock and no connections. The caller passes in the time in milliseconds since 1970.
@@ -49,18 +49,18 @@ const ROUTER_WORKERS_MAX: usize = 65_536;
 const BLOCK_BYTES_DEFAULT: u64 = 2 << 20;
 /// Capacity in blocks that is assumed for a worker that has reported none. It is large enough for every request.
 const BLOCKS_MAX_UNKNOWN: u64 = u32::MAX as u64;
-/// Time within which a placed request reaches the scheduler of its engine, which has to tokenize it and fetch its
-/// images first. It includes the age of a reported load.
+/// Time allowed for a placed request to reach its engine's scheduler. The engine has to tokenize the request and fetch its
+/// images first. The time includes the age of a utilization report.
 const ARRIVAL_MS: u64 = 5_000;
 
 const _: () = assert!(BLOCK_BYTES_DEFAULT <= PLACEMENT_BLOCK_BYTES_MAX);
 
-/// The state of all workers of a router.
+/// The state of all workers known to a router.
 #[derive(Clone, Debug)]
 pub struct Fleet {
     settings: PlacementSettings,
     workers: BTreeMap<WorkerId, WorkerState>,
-    /// The speed of prefills for new workers of each family.
+    /// The initial prefill speed for new workers in each family.
     families: BTreeMap<FamilyId, PrefillModel>,
     load_speeds: LoadSpeeds,
     reservations: ReservationTable,
@@ -71,12 +71,12 @@ pub struct Fleet {
     is_full: bool,
 }
 
-/// The inputs of the choice of a worker.
+/// The inputs to worker selection.
 struct PreparedRequest {
     request: PlacementRequest,
     /// The fleet's settings, adjusted for this request.
     settings: PlacementSettings,
-    /// The state of each candidate, in the order of the candidates.
+    /// Each candidate's state, in candidate order.
     workers: Vec<Worker>,
 }
 
@@ -96,11 +96,12 @@ impl Fleet {
         }
     }
 
-    /// Learns speeds from the measurements in a worker's report, and records the worker's load and capacity. Returns which
-    /// values were accepted. A worker beyond `ROUTER_WORKERS_MAX` gets no state, but its measurements still count for
+    /// Learns speeds from the measurements in a worker's report, and records the worker's utilization and capacity. Returns
+    /// which values were accepted. A worker beyond `ROUTER_WORKERS_MAX` gets no state, but its measurements still count for
     /// its family and its links. The number of families has the same limit.
     ///
-    /// Reservations beyond the reported load end, because their caller may have failed before it reported their end.
+    /// Reservations in excess of the reported utilization are released, because their caller may have failed before reporting
+    /// completion.
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
         if let Some(load) = report.load.filter(|load| load.check().is_ok()) {
             let arrived_ms = now_ms.saturating_sub(ARRIVAL_MS);
@@ -141,8 +142,8 @@ impl Fleet {
         report_outcome
     }
 
-    /// Sets whether the source of a worker's events fails to respond. Unless the worker still reports, it is then offline,
-    /// and gets no requests.
+    /// Sets whether a worker's event source is unresponsive. If so, the worker counts as offline and gets no requests, unless
+    /// it still sends reports.
     pub fn set_events_lost(&mut self, worker: WorkerRef, has_lost_events: bool) {
         let family_curve = self.family_curve(worker.family);
         if let Some(state) = find_or_add(&mut self.workers, self.is_full, worker, family_curve) {
@@ -150,8 +151,8 @@ impl Fleet {
         }
     }
 
-    /// Returns the prefill speed with which a new worker of a family starts: the speed learned from the workers of that
-    /// model and tenant, or else a default.
+    /// Returns the initial prefill speed for a new worker in a family: the speed learned from workers with that model and
+    /// tenant, or else a default.
     fn family_curve(&self, family: FamilyId) -> PrefillCurve {
         self.families.get(&family).map_or(PrefillCurve::PRIOR, PrefillModel::curve)
     }
@@ -175,11 +176,11 @@ impl Fleet {
         self.families.remove(&family);
     }
 
-    /// Chooses the candidate with the lowest expected cost. Unless the request is a dry run, the call also reserves the
-    /// request's load on that worker, until [`Self::complete`] or the reservation's expiry.
+    /// Chooses the candidate with the lowest expected cost. Unless the request is a dry run, the call also reserves capacity
+    /// for the request on that worker, until [`Self::complete`] or the reservation's expiry.
     ///
     /// # Errors
-    /// [`RoutingError`]; its kind states whether a retry can succeed.
+    /// [`RoutingError`]; its kind indicates whether a retry can succeed.
     pub fn place(
         &mut self,
         routing_request: &RoutingRequest,
@@ -196,10 +197,10 @@ impl Fleet {
         })
     }
 
-    /// Chooses and reserves like [`place`](Self::place), and returns the evaluation of every candidate.
+    /// Chooses and reserves like [`place`](Self::place), and returns every candidate's evaluation.
     ///
     /// # Errors
-    /// [`RoutingError`]; its kind states whether a retry can succeed.
+    /// [`RoutingError`]; its kind indicates whether a retry can succeed.
     pub fn explain(
         &mut self,
         routing_request: &RoutingRequest,
@@ -218,8 +219,8 @@ impl Fleet {
         })
     }
 
-    /// Returns the conversation of a session that a prompt continues, or else a new one. `stated` is the previous turn if the
-    /// caller knows it.
+    /// Returns the conversation within a session that a prompt continues, or else a new one. `stated` is the previous turn if
+    /// the caller knows it.
     pub fn find_conversation(
         &self,
         session: u64,
@@ -246,25 +247,25 @@ impl Fleet {
         self.is_full = is_full;
     }
 
-    /// Returns the number of remembered conversations.
+    /// Returns the number of tracked conversations.
     pub fn session_count(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Forgets the conversation that was recorded longest ago.
+    /// Drops the least recently recorded conversation.
     pub fn forget_oldest_session(&mut self) {
         self.sessions.forget_oldest();
     }
 
-    /// Records that the prompt of a request is computed, so that its prefill and its transfers no longer count as a
-    /// delay for other requests.
+    /// Records that a request's prompt is computed, so that its prefill and its transfers no longer count as a delay for
+    /// other requests.
     pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         self.loads_in_flight.end(request, &mut self.load_speeds);
         self.reservations.prefill_done(request, now_ms)
     }
 
-    /// Records a caller's guess that the prompt of a request is computed. The worker's reports override the guess.
+    /// Records a caller's guess that a request's prefill is done. The worker's reports override the guess.
     pub fn prefill_expected(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
         self.expire(now_ms);
         self.loads_in_flight.end(request, &mut self.load_speeds);
@@ -284,8 +285,8 @@ impl Fleet {
         self.reservations.len()
     }
 
-    /// Returns the speed, load and capacity that placements assume for a worker. A worker that has never reported gets
-    /// the speed of its family, the load of its reservations, and a capacity that fits every request.
+    /// Returns the speed, utilization and capacity that placements assume for a worker. A worker that has never reported gets
+    /// its family's speed, the utilization from its reservations, and a capacity that fits every request.
     pub fn worker(&self, worker: WorkerRef, now_ms: u64) -> Worker {
         let reserved_load = self.reservations.load(worker.id);
         let working_set_tokens = self.working_sets.tokens(worker.id);
@@ -315,8 +316,7 @@ impl Fleet {
         }
     }
 
-    /// Removes the reservations, idle sessions and transfers whose time has passed, so that they no longer count as
-    /// load.
+    /// Removes expired reservations, idle sessions and transfers, so that they no longer count toward utilization.
     fn expire(&mut self, now_ms: u64) {
         self.reservations.expire(now_ms);
         self.working_sets.expire(now_ms);
@@ -351,10 +351,10 @@ impl Fleet {
         placed
     }
 
-    /// Collects the inputs for the choice of a worker: the request, the settings, and the state of each candidate.
+    /// Collects the inputs for worker selection: the request, the settings, and each candidate's state.
     ///
-    /// The preferred worker is `earlier_worker`, on which this request was placed before. Without one, it is the
-    /// worker of the previous turn, or else a worker whose host stores much of the prompt.
+    /// The preferred worker is `earlier_worker`, on which this request was placed before. Without one, it is the previous
+    /// turn's worker, or else a worker whose host stores much of the prompt.
     fn prepare(
         &self,
         routing_request: &RoutingRequest,
@@ -484,7 +484,7 @@ impl Fleet {
         if is_reserved {
             let loads =
                 self.request_loads(placement.worker, node, &placement.plan, request.prompt.block_bytes());
-            // The transfers replace those of an earlier placement of the request.
+            // These transfers replace any from the request's earlier placement.
             self.loads_in_flight.end(routing_request.request, &mut self.load_speeds);
             self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_speeds, now_ms);
         }
@@ -524,13 +524,13 @@ impl Fleet {
     }
 }
 
-/// Returns the worker to prefer because the storage node on its host has much of a prompt.
+/// Returns the worker to prefer because its local node has much of a prompt.
 ///
 /// The function selects the worker whose engine and node together have the most blocks. It returns that worker only if the
-/// node has more than half of the blocks that the engine lacks.
+/// node has more than half of the blocks that the engine is missing.
 ///
-/// Such a host has served the session before the router started. On any other host, the blocks would cross the network each
-/// time that the engine has evicted them, which the cost of one request does not show.
+/// Such a host served the session before the router started. On any other host, the blocks would cross the network every time
+/// the engine evicts them, which a single request's cost does not show.
 fn worker_on_storing_host(
     prompt: Prompt,
     workers: &[Worker],
@@ -557,8 +557,8 @@ fn worker_on_storing_host(
     if blocks_in_node > lacking_blocks / 2 { Some(worker.id) } else { None }
 }
 
-/// Returns the state of a worker, and adds the worker with the prefill speed `family_curve` if it is unknown. Returns
-/// `None` if the worker is unknown and the limit of workers is reached.
+/// Returns a worker's state, and adds the worker with the prefill speed `family_curve` if it is unknown. Returns `None` if
+/// the worker is unknown and the worker limit is reached.
 fn find_or_add(
     workers: &mut BTreeMap<WorkerId, WorkerState>,
     is_fleet_full: bool,

@@ -1,15 +1,15 @@
-//! Samples of a prompt, which show how much of it a later prompt repeats.
+//! Prompt samples, which show how much of a prompt a later prompt repeats.
 //!
 //! An agent appends to its prompt, but a chat template may change the last messages, and unrelated prompts may share a
-//! session. A few samples tell these cases apart without the tokens of the earlier prompt.
+//! session. A few samples distinguish these cases without storing the earlier prompt's tokens.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Tokens in a sample. They are more than a chat template appends, so that the last sample has text of the user.
 const SAMPLE_TOKENS: u32 = 64;
 
-/// Hashes of short parts of a prompt. The first part is the end of the prompt, and the distance of the others from the end
-/// doubles with each one.
+/// Hashes of short spans in a prompt. The first span is at the end of the prompt, and each further span is twice as far from
+/// the end as the previous one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PromptSamples {
     /// Tokens in the prompt.
@@ -33,8 +33,8 @@ impl PromptSamples {
         self.prompt_tokens <= SAMPLE_TOKENS
     }
 
-    /// Returns a number of tokens with which both this prompt and a later one probably begin. It is too low by at most
-    /// `SAMPLE_TOKENS`, or by the length of the part that has changed.
+    /// Estimates the length in tokens of the common prefix between this prompt and a later one. The estimate is too low by at
+    /// most `SAMPLE_TOKENS`, or by the length of the changed part.
     pub fn repeated_tokens(&self, later_tokens: &[u32], later_prompt_tokens: u32) -> u32 {
         let samples: Vec<(u32, &u32)> = sample_ends(self.prompt_tokens).zip(&self.hashes).collect();
         let from_start = samples.into_iter().rev();

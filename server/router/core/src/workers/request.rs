@@ -1,4 +1,4 @@
-//! Requests to a fleet, and their results.
+//! Routing requests and their results.
 
 use hearth_proto::{Classified, ErrorKind, Urgency};
 
@@ -20,7 +20,7 @@ pub struct RoutingRequest {
     pub prompt_tokens: u32,
     /// Tokens in a block.
     pub block_tokens: u32,
-    /// Bytes of a block over all ranks of a worker, if the caller knows them.
+    /// Bytes per block across all the worker's ranks, if the caller knows the size.
     pub block_bytes: Option<u64>,
     /// Expected output tokens.
     pub output_tokens: Option<u32>,
@@ -48,7 +48,7 @@ pub struct RoutingRequest {
 /// A worker that may serve a request, and the blocks of the chain that it holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct WorkerCandidate {
-    /// Ids of the candidate worker and of its family.
+    /// The candidate's worker id and family id.
     pub worker: WorkerRef,
     /// The blocks that it holds.
     pub prefix: TierPrefix,
@@ -61,8 +61,8 @@ pub struct WorkerCandidate {
 pub struct RoutingDecision {
     /// The worker, its cost, and the blocks to load and to compute.
     pub placement: Placement,
-    /// The reservation of the request. `None` for a dry run, for a request that is already complete, and if the limit
-    /// of reservations is reached.
+    /// The request's reservation. `None` for a dry run, for a request that is already complete, or if the reservation limit
+    /// is reached.
     pub reservation: Option<Reservation>,
 }
 
@@ -107,7 +107,7 @@ impl RoutingRequest {
         }
     }
 
-    /// Sets the lifetime of the reservation.
+    /// Sets the reservation lifetime.
     ///
     /// # Errors
     /// [`RangeError`] for zero, and above `RESERVATION_MS_MAX`; the caller corrects it.

@@ -1,13 +1,13 @@
 //! The last turn of each conversation. Only the latest conversations are remembered.
 //!
-//! Clients give many conversations one name, so a session has several, which their prompts tell apart.
+//! Clients use one session name for many conversations, so a session can have several. Their prompts distinguish them.
 
 use std::collections::BTreeMap;
 
 use super::PromptSamples;
 use crate::placement::WorkerId;
 
-/// Sessions whose last worker a router remembers.
+/// Maximum number of sessions whose last worker the router remembers.
 pub const ROUTER_SESSIONS_MAX: usize = 131_072;
 
 /// The conversations that a session can have. They are numbered by the lowest bits of its id.
@@ -19,13 +19,13 @@ const CHANGED_TOKENS_MAX: u32 = 256;
 /// The prompt of a request that is being placed.
 #[derive(Clone, Copy, Debug)]
 pub struct NewPrompt<'a> {
-    /// Its tokens; `None` if the caller has only hashes. It then continues the latest turn of its session.
+    /// The prompt tokens, or `None` if the caller has only hashes. The prompt then continues its session's latest turn.
     pub tokens: Option<&'a [u32]>,
     /// Its length.
     pub prompt_tokens: u32,
 }
 
-/// The requests of a session that continue each other.
+/// A sequence of requests in a session, each continuing the previous one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conversation {
     /// Its id, which differs from those of the session's other recent conversations.
@@ -34,7 +34,7 @@ pub struct Conversation {
     pub previous: Option<SessionTurn>,
 }
 
-/// The worker and the prompt of a session's request.
+/// The worker and prompt for one request in a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionTurn {
     /// The worker that has served the request, or that is expected to serve the next one.
@@ -51,7 +51,7 @@ pub(super) struct Sessions {
     turns: BTreeMap<u64, RecordedTurn>,
     /// Sessions by the value of `clock` when they were last recorded.
     order: BTreeMap<u64, u64>,
-    /// Number of calls of [`Self::record`] so far.
+    /// Number of [`Self::record`] calls so far.
     clock: u64,
 }
 
@@ -63,12 +63,12 @@ struct RecordedTurn {
 }
 
 impl SessionTurn {
-    /// Returns a turn of which only the worker is known.
+    /// Returns a turn for which only the worker is known.
     pub fn on(worker: WorkerId) -> Self {
         Self { worker, prompt: PromptSamples::default(), placed_at_ms: 0 }
     }
 
-    /// Returns how many tokens of the turn a new prompt repeats; `None` if the tokens of either are unknown.
+    /// Returns how many of the turn's tokens a new prompt repeats, or `None` if either prompt's tokens are unknown.
     fn repeated_tokens(&self, prompt: &NewPrompt<'_>) -> Option<u32> {
         if self.prompt.hashes.is_empty() {
             return None;
@@ -119,7 +119,7 @@ impl Sessions {
         }
     }
 
-    /// Records the turn of a conversation. Beyond the limit, the one that was recorded longest ago is forgotten.
+    /// Records a conversation's turn. Above the limit, the least recently recorded conversation is dropped.
     pub(super) fn record(&mut self, session: u64, turn: SessionTurn) {
         self.clock += 1;
         let replaced = self.turns.insert(session, RecordedTurn { turn, recorded_at: self.clock });

@@ -1,6 +1,6 @@
-//! The workers of a large fleet whose costs a placement compares.
+//! Candidate shortlists, which limit the workers that a placement compares in a large fleet.
 //!
-//! Placements take turns, because each must see the reservations of the others. With a shortlist, the time of a turn does
+//! Placements are serialized, because each must see the others' reservations. With a shortlist, the time per placement does
 //! not grow with the fleet. The best of a random sample balances load nearly as well as the best of all workers.
 //!
 //! *Source*: Mitzenmacher, "The power of two choices in randomized load balancing", TPDS 2001.
@@ -12,7 +12,7 @@ use crate::keyed_hash::keyed_hash;
 /// Limit of the workers on the list. Their costs take less than 0.1 ms.
 const SHORTLIST_WORKERS_MAX: usize = 256;
 
-/// Returns the positions of the workers that a placement compares, in ascending order. `held_tokens` has for each worker
+/// Returns the positions of the workers that a placement compares, in ascending order. `held_tokens` gives, for each worker,
 /// how much of the prompt is on its host.
 ///
 /// Half of a full list are the workers with the most tokens. The other half and ties are chosen by `seed`, which should be

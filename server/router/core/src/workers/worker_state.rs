@@ -1,4 +1,4 @@
-//! The state of one worker, except its blocks.
+//! Per-worker state, excluding blocks.
 
 use hearth_proto::{NodeId, Urgency};
 
@@ -12,7 +12,7 @@ use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerUtilization};
 /// keep its last load for ever.
 const REPORT_VALID_MS: u64 = 10_000;
 
-/// A report of a worker. Fields that are not set keep their previous value.
+/// A report from a worker. Unset fields keep their previous value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WorkerReport {
     /// Completed prefills.
@@ -25,11 +25,11 @@ pub struct WorkerReport {
     pub load: Option<ReportedUtilization>,
     /// Capacity of the GPU memory in blocks.
     pub blocks_max: Option<u64>,
-    /// Bytes of a block over all ranks of the worker.
+    /// Bytes per block across all the worker's ranks.
     pub block_bytes: Option<u64>,
 }
 
-/// The load that a worker reports.
+/// The utilization that a worker reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReportedUtilization {
     /// Prefills that are waiting or running.
@@ -52,8 +52,8 @@ pub struct ReportOutcome {
 }
 
 impl ReportOutcome {
-    /// Counts a value of a report as accepted, or records why it was rejected. Only the first error for each kind of
-    /// value is kept.
+    /// Counts a reported value as accepted, or records why it was rejected. Only the first error for each kind of value is
+    /// kept.
     pub(super) fn count(&mut self, outcome: Result<(), RangeError>) {
         let Err(error) = outcome else {
             self.accepted += 1;
@@ -102,8 +102,8 @@ impl WorkerState {
         }
     }
 
-    /// Records whether the source of the worker's events fails to respond. A new failure may be the end of the worker, so
-    /// only later reports show that it runs.
+    /// Records whether the worker's event source is unresponsive. A new failure may mean that the worker has exited, so only
+    /// later reports prove that it is running.
     pub(super) fn set_events_lost(&mut self, has_lost_events: bool) {
         if has_lost_events && !self.has_lost_events {
             self.alive_until_ms = 0;
@@ -116,9 +116,8 @@ impl WorkerState {
         self.has_lost_events && now_ms >= self.alive_until_ms
     }
 
-    /// Records the load, the capacity and the block size from a report, and counts each value in
-    /// `report_outcome`. If a value is out of range, the previous value stays. `reserved` is the sum of the worker's
-    /// reservations.
+    /// Records the utilization, capacity and block size from a report, and counts each value in `report_outcome`. If a value
+    /// is out of range, the previous value stays. `reserved` is the sum of the worker's reservations.
     pub(super) fn update(
         &mut self,
         report: &WorkerReport,
@@ -172,8 +171,8 @@ impl ReportedUtilization {
         self.running_sequences.saturating_add(self.waiting_requests)
     }
 
-    /// Returns the load of the requests that have bypassed the router. The others count through their reservations, which
-    /// end with the request and not with the next report.
+    /// Returns the utilization from requests that bypassed the router. Routed requests count through their reservations,
+    /// which are released when the request completes, not at the next report.
     fn beyond(self, reserved: WorkerUtilization) -> WorkerUtilization {
         let mut load = WorkerUtilization {
             sequences: self.request_count().saturating_sub(reserved.sequences),
@@ -181,7 +180,7 @@ impl ReportedUtilization {
             ..WorkerUtilization::default()
         };
         let queue = reserved.queue.total();
-        // A reserved request may have ended its prefill since the worker has measured its load.
+        // A reserved request may have finished its prefill since the worker measured its utilization.
         let prefill_count = self.waiting_requests.saturating_sub(queue.requests()).min(load.sequences);
         // An engine counts the whole prompt of a waiting request, also the cached part. The reservations know better.
         if prefill_count > 0 {

@@ -1,7 +1,7 @@
-//! The working set of each worker: the prompts of its sessions that are likely to continue.
+//! Each worker's working set: the prompts from its sessions that are likely to continue.
 //!
-//! An agent has no request in flight while it runs a tool, but it needs its blocks again afterwards. The router does
-//! not learn of the end of a session. A session therefore counts until it has been idle for several usual pauses.
+//! An agent has no request in flight while it runs a tool, but it needs its blocks again afterwards. The router is not
+//! notified when a session ends. A session therefore counts until it has been idle for several typical pauses.
 //!
 //! *Source*: Denning, "The working set model for program behavior", CACM 1968.
 
@@ -18,25 +18,25 @@ const PAUSE_MS_MAX: u64 = 300_000;
 /// The mean pause until one is measured.
 const PAUSE_MS_PRIOR: f64 = 10_000.0;
 const _: () = assert!(PAUSE_MS_PRIOR <= PAUSE_MS_MAX as f64, "the prior counts as one measured pause");
-/// Window of the mean pause: after this many newer pauses, the weight of a pause has dropped to about a third.
+/// Averaging window for the mean pause: after this many newer pauses, a pause's weight has dropped to about a third.
 const PAUSE_WINDOW_COUNT: u32 = 256;
 /// Maximum number of sessions that one call expires. The work is limited because a placement waits for the call.
 const EXPIRED_PER_CALL_MAX: usize = 1_024;
 
-/// The tokens of the active sessions of each worker.
+/// The tokens in each worker's active sessions.
 ///
 /// *Units*: times are in milliseconds since 1970. The caller passes in the current time.
 ///
-/// *Invariants*: each session is either in `active` or in `inactive`. The [`tokens`](Self::tokens) of a worker are
-/// exactly the sum of its active sessions. A prefix that sessions share is counted for each of them.
+/// *Invariants*: each session is either in `active` or in `inactive`. A worker's [`tokens`](Self::tokens) are exactly the sum
+/// of its active sessions. A prefix that sessions share is counted for each of them.
 #[derive(Clone, Debug)]
 pub(super) struct WorkingSets {
     sessions: BTreeMap<u64, SessionUse>,
-    /// The session of each request that is the latest of its session and not complete.
+    /// Maps each session's latest request to the session, until the request completes.
     requests: BTreeMap<RequestId, u64>,
-    /// Sessions by the end of their latest request.
+    /// Active sessions, ordered by their latest request's end time.
     active: BTreeSet<(u64, u64)>,
-    /// Inactive sessions by the end of their latest request. They are remembered to measure long pauses.
+    /// Inactive sessions, ordered by their latest request's end time. They are kept to measure long pauses.
     inactive: BTreeSet<(u64, u64)>,
     tokens: BTreeMap<WorkerId, u64>,
     pause_mean_ms: f64,
@@ -50,7 +50,7 @@ struct SessionUse {
     request: RequestId,
     worker: WorkerId,
     tokens: u32,
-    /// The end of the request or, while it runs, of its reservation.
+    /// When the request finished or, while it runs, when its reservation expires.
     end_ms: u64,
 }
 
@@ -69,8 +69,8 @@ impl Default for WorkingSets {
 }
 
 impl WorkingSets {
-    /// Makes a placed request the latest one of its session, so that its prompt counts in the working set of its
-    /// worker. The time since the session's previous request has ended updates the mean pause.
+    /// Makes a placed request its session's latest, so that its prompt counts in its worker's working set. The time since the
+    /// session's previous request finished updates the mean pause.
     pub(super) fn record(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
         let Reservation { request, worker, expires_ms, .. } = *reservation;
         let mut tokens = reservation.new_tokens.saturating_add(reservation.cached_tokens);
@@ -78,7 +78,7 @@ impl WorkingSets {
             // One request shrinks a session by at most half, because agents send short requests between their turns,
             // for example to generate a title.
             tokens = tokens.max(earlier.tokens / 2);
-            // A retry or a parallel request begins before the earlier request has ended, and has no pause to learn from.
+            // A retry or a parallel request starts before the earlier request finishes, so there is no pause to learn from.
             if let Some(pause_ms) = now_ms.checked_sub(earlier.end_ms) {
                 self.learn_pause(pause_ms);
             }
@@ -112,7 +112,7 @@ impl WorkingSets {
     /// request is the latest of a session and still running.
     pub(super) fn complete(&mut self, request: RequestId, now_ms: u64) {
         let Some(&session) = self.requests.get(&request) else { return };
-        // The session is inserted again, because its position in `active` depends on the end.
+        // Reinsert the session, because its position in `active` depends on the end time.
         if let Some(latest) = self.remove(session) {
             self.insert(session, SessionUse { end_ms: now_ms, ..latest });
         }

@@ -1,4 +1,4 @@
-//! Parsing of the chain in a request: its partition, its hashes and the keys of its stored blocks.
+//! Request chain parsing: the partition, the hashes and the stored block keys.
 
 use std::borrow::Cow;
 
@@ -108,8 +108,8 @@ impl<'a> ChainQuery<'a> {
         if seq_hashes.is_empty() && block_hashes.is_empty() { Some(token_ids) } else { None }
     }
 
-    /// Returns a hash of the first block, or 0 if there is none. Placement breaks ties with it,
-    /// so that requests with the same beginning go to the same worker.
+    /// Returns a hash of the first block, or 0 if there is none. Placement breaks ties with it, so that requests with the
+    /// same prefix go to the same worker.
     pub(super) fn first_block_hash(&self, block_size: u32) -> u64 {
         let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
         if let Some(&hash) = seq_hashes.first().or(block_hashes.first()) {

@@ -1,7 +1,7 @@
-//! The `Engines` service: the reports of engines, and the list of served models.
+//! The `Engines` service: engine reports, and the list of served models.
 //!
-//! The node that receives a report registers its layout, which it has to do only for a new layout and for a renewal.
-//! It then passes the report to the router, together with the caller's namespace.
+//! The node that receives a report registers its layout, which it has to do only for a new layout and for a renewal. It then
+//! forwards the report to the router, together with the caller's namespace.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ const LAYOUT_IN_USE_MS: u64 = 3 * LAYOUT_RENEWAL_MS;
 const _: () = assert!(LAYOUT_IN_USE_MS < LAYOUT_LIFETIME_MS, "a layout in use must not expire");
 /// Limit of the other layouts with which an engine is compared.
 const COMPARED_LAYOUTS_MAX: usize = 4;
-/// Longest wait for the router to answer a forwarded report. The commit of a new layout precedes this wait.
+/// Timeout for the router's response to a forwarded report. A new layout is committed before this wait starts.
 const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The gRPC service.
@@ -69,8 +69,8 @@ impl Engines for EnginesApi {
         }
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
 
-        // The traits are the engine's settings that determine the bytes of its blocks. An engine that sends its own
-        // receives those of related layouts for comparison.
+        // Traits are the engine settings that determine its block contents. An engine that sends its traits receives the
+        // related layouts' traits for comparison.
         let traits = std::mem::take(&mut report.traits);
         let mut other_traits = Vec::new();
         let mut registration_result = Ok(());
@@ -202,9 +202,8 @@ pub(super) fn layouts_of_model(
     records
 }
 
-/// Commits a layout to the cluster's metadata, which also renews its time of last use. The commit is skipped if this
-/// node's copy of the metadata has a recent registration, unless that registration lacks `traits`, the engine's
-/// settings.
+/// Commits a layout to the cluster's metadata, which also renews its last-used time. The commit is skipped if this node's
+/// copy of the metadata has a recent registration, unless that registration is missing `traits`, the engine's settings.
 async fn register_layout(
     cluster: &Cluster,
     namespace: NamespaceId,
@@ -237,11 +236,10 @@ async fn register_layout(
     cluster.put_layout(record, commit_deadline).await
 }
 
-/// Returns the traits of other layouts in use that share a served name or the weights with `layout`, the most recently
-/// used first. Traits are the settings that determine the bytes of blocks, and the reporting engine compares them with
-/// its own.
+/// Returns the traits of other layouts in use that share a served name or the weights with `layout`, the most recently used
+/// first. Traits are the settings that determine block contents, and the reporting engine compares them with its own.
 ///
-/// Of two engines that start together, the one whose registration is committed later finds the other.
+/// When two engines start together, the one whose registration is committed later finds the other.
 fn traits_of_related_layouts(
     cluster: &Cluster,
     namespace: NamespaceId,

@@ -1,10 +1,9 @@
-//! Explanation of missing blocks, from the eviction records of this node and of the others.
+//! Cache miss explanations, based on eviction records from this node and other nodes.
 //!
-//! Eviction records are not replicated; the store or partition that evicts a block keeps its record for a while.
-//! Lookups and placements explain only the first block that no worker or node holds, from the records of
-//! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries other nodes
-//! and searches the other partitions of the model. No call reveals anything about another namespace
-//! (INV-TENANT).
+//! Eviction records are not replicated; the store or partition that evicts a block keeps its record for a while. Lookups and
+//! placements explain only the first block that no worker or node holds, using this node's records and no remote calls.
+//! `ExplainMiss` serves operators who search for a cause: it queries other nodes and searches the model's other partitions.
+//! No call reveals anything about another namespace (INV-TENANT).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,7 +36,7 @@ const EXPLAINS_MAX: usize = 16;
 const EXPLAIN_PARTITIONS_MAX: usize = 64;
 /// Largest number of nodes that are queried for one chain, so that the cost does not grow with the cluster.
 const EXPLAIN_NODES_MAX: usize = 16;
-/// Longest time for the other nodes to return their records. The explanation then lists the silent ones as unresponsive.
+/// Timeout for other nodes to return their records. The explanation lists nodes that miss it as unresponsive.
 pub const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const _: () = assert!(
@@ -50,7 +49,7 @@ struct ChainExplanation {
     namespace: NamespaceId,
     /// The result of the lookup, whose miss has the cause according to this node's records.
     lookup: LookupPrefixResponse,
-    /// The reason why the prefix of each worker ends.
+    /// Why each worker's prefix ends.
     worker_ends: Vec<Miss>,
     /// Position of the first block that no worker and no node holds.
     first_missing: usize,
@@ -81,7 +80,7 @@ struct NodeRecords {
     of_first_missing: Option<EvictionRecord>,
 }
 
-/// Answers `ExplainMiss`, and limits the number of concurrent explanations.
+/// Handles `ExplainMiss`, and limits the number of concurrent explanations.
 pub(crate) struct Explainer {
     node: Arc<LocalNode>,
     catalog: Arc<Catalog>,
@@ -100,11 +99,10 @@ impl Explainer {
         Self { node, catalog, lookup, causes, permits: NamespaceBudget::new(EXPLAINS_MAX) }
     }
 
-    /// Answers `ExplainMiss`: looks up a chain, and asks other nodes for their eviction records. The call waits for
-    /// those nodes until `deadline`, but at most for `EXPLAIN_TIMEOUT`.
+    /// Handles `ExplainMiss`: looks up a chain, and asks other nodes for their eviction records. The call waits for those
+    /// nodes until `deadline`, but at most for `EXPLAIN_TIMEOUT`.
     ///
-    /// `read` returns the request. It runs on a thread for blocking work, because parsing a long request would delay
-    /// other requests.
+    /// `read` returns the request. It runs on a blocking thread, because parsing a long request would delay other requests.
     pub(crate) async fn explain(
         self: &Arc<Self>,
         namespace: NamespaceId,
@@ -155,9 +153,9 @@ impl Explainer {
         }
     }
 
-    /// Asks the nodes in `explanation` for their eviction records, and searches for replicas on nodes that are down.
-    /// Returns the response, with the reason why each prefix ends and the most relevant cause for the first missing
-    /// block. Nodes that do not answer by `deadline` are listed as unresponsive.
+    /// Asks the nodes in `explanation` for their eviction records, and searches for replicas on nodes that are down. Returns
+    /// the response, with the reason why each prefix ends and the most relevant cause for the first missing block. Nodes that
+    /// do not respond by `deadline` are listed as unresponsive.
     async fn complete_explanation(
         &self,
         explanation: ChainExplanation,
@@ -181,7 +179,7 @@ impl Explainer {
         prefix_ends.extend_from_slice(&on_down_nodes);
         prefix_ends.extend_from_slice(&held_elsewhere);
 
-        // The evictions of the first missing block, beginning with the one that the lookup has found.
+        // The first missing block's evictions, starting with the one that the lookup found.
         let mut evictions = Vec::new();
         if let Some(miss) = &lookup.miss
             && miss.reason() == MissReason::Evicted
@@ -245,9 +243,8 @@ impl Explainer {
         misses
     }
 
-    /// Asks the node of `end` for the eviction records of two blocks: the first block that this node lacks, and
-    /// `missing_key`, the first block that is missing everywhere. Returns `None` if the node does not answer by
-    /// `deadline`.
+    /// Asks `end`'s node for the eviction records of two blocks: the first block that it is missing, and `missing_key`, the
+    /// first block that is missing everywhere. Returns `None` if the node does not respond by `deadline`.
     async fn query_node(
         &self,
         namespace: NamespaceId,
@@ -326,7 +323,7 @@ impl NodePrefixEnd {
     }
 }
 
-/// Requests eviction records from the node at `address`. `None` if the call fails, or does not end by the deadline.
+/// Requests eviction records from the node at `address`. Returns `None` if the call fails or misses the deadline.
 async fn request_eviction_records(
     cluster: &Cluster,
     namespace: NamespaceId,
@@ -370,9 +367,9 @@ fn find_in_unused_layouts(lookup: &LookupResult<'_>, block: usize) -> Vec<Miss> 
     misses
 }
 
-/// Selects up to `EXPLAIN_NODES_MAX` nodes to ask for eviction records, and returns where the prefix of each one ends.
-/// Only nodes that are up and lack a part of the chain qualify. This node is preferred, and then the nodes with the
-/// most replicas of the chain, because they have most likely held the rest.
+/// Selects up to `EXPLAIN_NODES_MAX` nodes to ask for eviction records, and returns where each one's prefix ends. Only nodes
+/// that are up and are missing part of the chain qualify. This node is preferred, and then the nodes with the most replicas
+/// of the chain, because they most likely held the rest.
 fn find_node_ends(
     cluster: &Cluster,
     lookup: &LookupResult<'_>,

@@ -1,4 +1,4 @@
-//! gRPC front end of the `Router` service. A node that is not the router forwards each call.
+//! gRPC front end for the `Router` service. A node that is not the router forwards each call.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The `HintPrompt` call: retention, demotion, refresh and prefetch of a prompt's blocks, without its engine.
 //!
-//! The router computes the keys, and answers at once. A task then passes the hint to the nodes that store the blocks.
-//! Hints are optional, so those that a router has not carried out are lost when it stops.
+//! The router computes the keys, and responds immediately. A task then passes the hint to the nodes that store the blocks.
+//! Hints are optional, so any that the router has not yet applied are lost when it stops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,14 +35,14 @@ const HINT_TIMEOUT: Duration = Duration::from_secs(60);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// Time after the last segment of a prompt by which its snapshots are stored too.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// Memory for the keys of the hints in progress: those of 4,000 prompts of 128,000 tokens (INV-BOUND).
+/// Memory limit for the keys in pending hints: enough for 4,000 prompts of 128,000 tokens (INV-BOUND).
 const KEYS_BYTES_MAX: usize = 256 << 20;
 /// Memory of a hint's task without its keys.
 const TASK_BYTES: usize = 4 << 10;
 /// Limit of the retained prefixes in a request, as in the hints that engines read.
 const PREFIXES_MAX: usize = 64;
 
-/// Answers `HintPrompt`, and owns the tasks that carry out hints.
+/// Handles `HintPrompt`, and owns the tasks that apply hints.
 pub(crate) struct Hinter {
     node: Arc<LocalNode>,
     placer: Arc<Placer>,
@@ -63,12 +63,12 @@ struct RetentionChange {
 struct Prefetch {
     namespace: NamespaceId,
     series: Vec<SeriesBlocks>,
-    /// The node of the worker. If that is unknown, each block comes into the memory of a node that has it.
+    /// The worker's local node. If it is unknown, each block is loaded into memory on a node that has it.
     destination: Option<NodeId>,
 }
 
 impl Hinter {
-    /// The tasks of hints run on `threads`, and end when `stop` is cancelled.
+    /// Creates a hinter whose tasks run on `threads` until `stop` is cancelled.
     pub(crate) fn new(
         node: Arc<LocalNode>,
         placer: Arc<Placer>,
@@ -78,7 +78,7 @@ impl Hinter {
         Self { node, placer, memory: NamespaceBudget::new(KEYS_BYTES_MAX), threads, stop }
     }
 
-    /// Answers `HintPrompt`. A refused request has no effect on any block.
+    /// Handles `HintPrompt`. A rejected request has no effect on any block.
     pub(crate) fn hint(
         &self,
         namespace: NamespaceId,
@@ -166,8 +166,8 @@ impl Hinter {
         Ok(Some(Prefetch { namespace: chain_query.namespace, series: keys.loaded_for(tokens), destination }))
     }
 
-    /// Starts the task that carries out the hints of one request, and marks the blocks in `used` as used. Fails if too many
-    /// hints are in progress.
+    /// Starts the task that applies one request's hints, and marks the blocks in `used` as used. Fails if too many hints are
+    /// in progress.
     fn spawn(
         &self,
         namespace: NamespaceId,
@@ -207,7 +207,7 @@ impl Hinter {
     }
 }
 
-/// Checks the retained prefixes of a request, and returns the end and the retention of each.
+/// Validates a request's retained prefixes, and returns each one's end position and retention.
 fn parse_retentions(prefixes: &[RetainedPrefix]) -> Result<Vec<(u32, Retention)>, ApiError> {
     if prefixes.len() > PREFIXES_MAX {
         let given = prefixes.len() as u64;
@@ -254,7 +254,7 @@ fn loadable_blocks(lookup: &LookupResult<'_>) -> Vec<SeriesBlocks> {
     stored.prompt_keys.as_ref().map(|keys| keys.loaded_for(stored.prefix.tokens())).unwrap_or_default()
 }
 
-/// Returns the changes for a prompt in one layout. `retentions` are the ends of prefixes in ascending order.
+/// Returns the eviction rank changes for a prompt in one layout. `retentions` lists the prefix ends in ascending order.
 fn rank_changes(
     namespace: NamespaceId,
     keys: &PromptKeys,
@@ -316,7 +316,7 @@ async fn change_ranks(changes: Vec<RetentionChange>, cluster: &Cluster, target: 
 impl RetentionChange {
     /// Returns the keys of the blocks whose parts are all stored, from the end of the prompt to its start.
     ///
-    /// The ranks of an engine save at different times. A part that arrived after the change would keep its old rank, and
+    /// An engine's ranks save at different times. A part that arrived after the change would keep its old eviction rank, and
     /// its eviction would remove the whole block.
     fn stored_keys(&self, cluster: &Cluster) -> Vec<BlockKey> {
         let are_stored = |parts: &[BlockKey]| -> Vec<bool> {
@@ -332,7 +332,7 @@ impl RetentionChange {
         keys
     }
 
-    /// Applies the change to all parts of some of its blocks.
+    /// Applies the change to all parts of the blocks in `keys`.
     async fn apply(&self, keys: &[BlockKey], target: &dyn HintTarget) {
         for batch in keys.chunks(self.blocks.batch_len()) {
             let parts = block_ids(self.namespace, &self.blocks.parts_of(batch));
@@ -385,7 +385,7 @@ impl Prefetch {
     }
 }
 
-/// Returns whether a block is in the memory of a node, or without a `node` in that of any.
+/// Returns whether a block is in memory on `node`, or on any node if `node` is `None`.
 fn is_in_memory(replicas: &[ReplicaLocation], node: Option<NodeId>) -> bool {
     replicas.iter().any(|replica| replica.tier == Tier::Host && node.is_none_or(|node| node == replica.node))
 }

@@ -1,4 +1,4 @@
-//! JSON front end of the `Router` service: `/v1/lookup`, `/v1/place` and the other calls.
+//! JSON front end for the `Router` service: `/v1/lookup`, `/v1/place` and the other calls.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,8 +19,7 @@ use crate::ingest::EngineReports;
 use crate::json::parse_json;
 use crate::run_request;
 
-/// Nesting depth of the field `chain.token_ids` in a request. The parser exempts that list from its limit of JSON
-/// values.
+/// Nesting depth of the `chain.token_ids` field in a request. The parser exempts that list from its JSON value limit.
 const TOKENS_DEPTH: Option<usize> = Some(2);
 
 /// Returns the routes of the service.

@@ -28,7 +28,7 @@ thread_local! {
     static RESULT: RefCell<QueryResult> = RefCell::new(QueryResult::new());
 }
 
-/// Combines what the workers hold of a chain with what the nodes store of it.
+/// Combines a chain's matches on the workers with its stored prefix on the nodes.
 pub(crate) struct PrefixLookup {
     pub(crate) node: Arc<LocalNode>,
     pub(crate) catalog: Arc<Catalog>,
@@ -64,7 +64,7 @@ impl PrefixLookup {
         let partition = match self.catalog.select(&selector) {
             Ok(partition) => Some(partition),
             Err(SelectError::UnknownPartition) => None,
-            // Tokens fit blocks of any size. While engines differ, as during an upgrade, the events of most of them count.
+            // Tokens work with any block size. While engines differ, as during an upgrade, use the events from the majority.
             Err(SelectError::Ambiguous { block_sizes }) if chain_query.tokens().is_some() => {
                 let of_size = |size| {
                     self.catalog.select(&PartitionSelector { block_size: Some(size), ..selector }).ok()
@@ -142,9 +142,9 @@ impl PrefixLookup {
         Ok(())
     }
 
-    /// Looks up a chain in the directory of stored blocks. If the request states the keys of its blocks, those are
-    /// used. Otherwise the keys are computed for the layouts that the model's engines have registered. `block_size` is
-    /// the block size of the chain's partition; without a partition, stated keys are ignored.
+    /// Looks up a chain in the block directory. If the request specifies its block keys, those are used. Otherwise the keys
+    /// are computed for the layouts that the model's engines have registered. `block_size` is the partition's block size;
+    /// without a partition, specified keys are ignored.
     fn lookup_store(
         &self,
         chain_query: &ChainQuery<'_>,
@@ -160,8 +160,8 @@ impl PrefixLookup {
         Ok(self.store.find(&chain_query.store_query()))
     }
 
-    /// Answers `LookupPrefix` with the prefix of a chain that each worker and each node holds. Also records the lookup
-    /// in the metrics and the usage tables.
+    /// Handles `LookupPrefix`: returns the chain prefix that each worker and each node holds. Also records the lookup in the
+    /// metrics and the usage tables.
     pub(crate) fn answer(
         &self,
         namespace: NamespaceId,
@@ -177,7 +177,7 @@ impl PrefixLookup {
         })
     }
 
-    /// Converts the result of a lookup to the wire format, and adds the cause of its first missing block.
+    /// Converts a lookup result to the wire format, and adds the cause of the first missing block.
     pub(super) fn response(
         &self,
         chain_query: &ChainQuery<'_>,

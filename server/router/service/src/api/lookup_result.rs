@@ -1,4 +1,4 @@
-//! The result of a lookup, from which responses, placements and explanations are computed.
+//! Lookup results, from which responses, placements and explanations are computed.
 
 use hearth_proto::BlockKey;
 use hearth_router::catalog::{Partition, PartitionKey, QueryResult, TierPrefix, WorkerKey};
@@ -11,7 +11,7 @@ pub(super) struct LookupResult<'a> {
     pub(super) key: &'a PartitionKey,
     /// Number of blocks in the chain.
     pub(super) blocks: usize,
-    /// The index of the engines' events with its result; `None` if no engine of this partition publishes any.
+    /// The KV event index and its query result; `None` if no engine in this partition publishes events.
     pub(super) events: Option<(&'a Partition, &'a QueryResult)>,
     pub(super) store: &'a StoreMatches,
     /// All workers, ordered by name.
@@ -27,7 +27,7 @@ pub(super) struct WorkerHoldings<'a> {
 }
 
 impl WorkerHoldings<'_> {
-    /// Returns about how many tokens of the prompt are in the worker or on the node of its host.
+    /// Returns approximately how many prompt tokens are in the worker or on its local node.
     pub(super) fn tokens_on_host(&self, block_tokens: u32) -> u64 {
         let in_worker = u64::from(self.prefix.disk_blocks) * u64::from(block_tokens);
         let (Some(node), Some(stored)) = (self.store.node, self.store.prefix) else { return in_worker };
@@ -49,19 +49,19 @@ impl LookupResult<'_> {
         (stored.prefix.tokens() / self.key.block_size()) as usize
     }
 
-    /// Returns the key of the segment in which a block begins, in the layout with the longest prefix. `None` if there is no
+    /// Returns the key of the segment in which a block starts, in the layout with the longest prefix. `None` if there is no
     /// such layout, or if the segment is incomplete.
     pub(super) fn segment_key(&self, block: usize) -> Option<BlockKey> {
         let stored = self.store.best()?;
         stored.keys.get(self.segment_of(stored, block)).copied()
     }
 
-    /// Returns the position of the segment in which a block begins.
+    /// Returns the position of the segment in which a block starts.
     pub(super) fn segment_of(&self, stored: &StoredSegments, block: usize) -> usize {
         block * self.key.block_size() as usize / stored.prefix.segment_tokens() as usize
     }
 
-    /// Returns the position of the block in which a segment begins.
+    /// Returns the position of the block in which a segment starts.
     pub(super) fn first_block_of(&self, stored: &StoredSegments, segment: usize) -> usize {
         segment * stored.prefix.segment_tokens() as usize / self.key.block_size() as usize
     }

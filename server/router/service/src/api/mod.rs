@@ -1,4 +1,4 @@
-//! Implementation of the `Router` service, shared by gRPC and JSON, and of the `Engines` service.
+//! The `Router` service implementation, shared by gRPC and JSON, and the `Engines` service.
 
 mod causes;
 mod chain;

@@ -1,7 +1,7 @@
-//! Lookups of a prompt in the directory, for each layout in which the engines of its model store blocks.
+//! Directory lookups for a prompt, one per layout in which the model's engines store blocks.
 //!
-//! The router reads its own copy of the directory, so a lookup never waits. It reads only the namespace of the
-//! caller (INV-TENANT).
+//! The router reads its local copy of the directory, so a lookup never waits. It reads only the caller's namespace
+//! (INV-TENANT).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -45,7 +45,7 @@ pub(crate) struct StoreMatches {
     engines: ModelEngines,
     /// The running engines that have a name, ordered by that name and their rank.
     named: Vec<NamedEngine>,
-    /// Position of the layout of an engine without a name. Any worker that is not in `named` may be that engine.
+    /// Position of an unnamed engine's layout. Any worker that is not in `named` may be that engine.
     unnamed_layout: Option<usize>,
     /// Whether only workers with KV events may serve the request. That is the case if it has an additional salt,
     /// because only the registrations of such workers name one.
@@ -79,7 +79,7 @@ pub(super) struct LayoutLookup {
 pub(super) struct StoredSegments {
     pub(super) prefix: StoredPrefix,
     pub(super) keys: Vec<BlockKey>,
-    /// The keys of all blocks of the prompt; `None` if the request has stated those of the segments.
+    /// All the prompt's block keys; `None` if the request specified the segment keys.
     pub(super) prompt_keys: Option<PromptKeys>,
     pub(super) replicas: ChainReplicas,
     /// Upper bound for the age of the directory copy. `None` if it is unknown.
@@ -109,9 +109,8 @@ pub(crate) struct StoreLookup {
 }
 
 impl StoreLookup {
-    /// Looks up a prompt in the directory, once for each combination of layout and adapter that the running engines of
-    /// its model use. The result also maps each engine to its layout, so that the caller can tell what a worker can
-    /// load.
+    /// Looks up a prompt in the directory, once for each combination of layout and adapter that the model's running engines
+    /// use. The result also maps each engine to its layout, so that the caller can determine what a worker can load.
     ///
     /// Layouts without a running engine are searched only if the query asks for them, or if no layout is in use. The
     /// result is empty for any routing group but the default one, because only registered workers have another.
@@ -214,8 +213,8 @@ impl StoreMatches {
         Self { layouts: vec![lookup], unnamed_layout: Some(0), ..Self::default() }
     }
 
-    /// Returns the number of tokens in a block of the model's engines, for requests that are answered from the store
-    /// alone. Returns `None` if no layout states a size, or if only workers with KV events may serve the request.
+    /// Returns the block size in tokens that the model's engines use, for requests that are served from the store alone.
+    /// Returns `None` if no layout specifies a size, or if only workers with KV events may serve the request.
     pub(crate) fn block_tokens(&self) -> Option<u32> {
         if self.needs_events {
             return None;
@@ -388,8 +387,8 @@ fn stored_prefix<'a>(
     StoredPrefix::new(tokens, segment_tokens, locations)
 }
 
-/// Returns the position of an engine's layout among `records`. An engine learns its layout with its first request.
-/// Until then it probably has that of the others, so it gets the first record, which is the most recently used.
+/// Returns the position of an engine's layout among `records`. An engine learns its layout with its first request. Until then
+/// it probably has the same layout as the other engines, so it gets the first record, which is the most recently used.
 fn record_of(engine: &ReportingEngine, records: &[Arc<v1::LayoutRecord>]) -> Option<usize> {
     match &engine.layout {
         Some(id) => records.iter().position(|record| record.id[..] == id[..]),

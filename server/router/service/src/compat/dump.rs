@@ -1,9 +1,8 @@
-//! The `/dump` route, which returns all blocks of the workers in a namespace. It serves to compare the state of
-//! routers and engines.
+//! The `/dump` route, which returns all blocks that a namespace's workers hold. It is used to compare router state with
+//! engine state.
 //!
-//! The response has one JSON line for each worker of a partition. Lines are created one at a time, so memory is
-//! limited to the blocks of one worker. A client that reads too slowly is disconnected, because only a few
-//! dumps can run at a time.
+//! The response has one JSON line per worker and partition. Lines are created one at a time, so memory is limited to one
+//! worker's blocks. A client that reads too slowly is disconnected, because only a few dumps can run at a time.
 
 use std::io;
 use std::sync::Arc;
@@ -45,7 +44,7 @@ pub(crate) struct Dumps {
 }
 
 impl Dumps {
-    /// Creates the state for dumps of `catalog`, which end when `stop` is cancelled.
+    /// Creates the state for dumping `catalog`. Dumps are aborted when `stop` is cancelled.
     pub(crate) fn new(catalog: Arc<Catalog>, stop: CancellationToken) -> Self {
         Self { catalog, permits: NamespaceBudget::new(DUMPS_MAX), stop }
     }
@@ -138,8 +137,8 @@ fn dump_response(
         }
     });
 
-    // The body ends with the writer's error, if it has one. That aborts the connection, so that the client does not take
-    // the dump for complete.
+    // The body ends with the writer's error, if it has one. That aborts the connection, so that the client does not mistake
+    // the dump for a complete one.
     let pieces = ReceiverStream::new(receiver).map(Ok::<Bytes, io::Error>);
     let failure = once(writer).filter_map(async |joined| match joined {
         Ok(Ok(())) => None,
@@ -150,8 +149,8 @@ fn dump_response(
     ([(header::CONTENT_TYPE, "application/x-ndjson")], Body::from_stream(body)).into_response()
 }
 
-/// Sends the blocks of each worker as one line of JSON, in pieces of at most `DUMP_CHUNK_BYTES`. Fails if the client
-/// takes longer than `piece_timeout` for a piece. Ends without an error if the client disconnects.
+/// Sends each worker's blocks as one JSON line, in chunks of at most `DUMP_CHUNK_BYTES`. Fails if the client takes longer
+/// than `piece_timeout` for a chunk. Returns without an error if the client disconnects.
 async fn write_lines(
     workers: Vec<(Arc<Partition>, WorkerKey)>,
     pieces: &Sender<Bytes>,
@@ -174,7 +173,7 @@ async fn write_lines(
     Ok(())
 }
 
-/// Returns the blocks of one worker as a line of JSON.
+/// Encodes one worker's blocks as a JSON line.
 fn encode_line(partition: &Partition, worker: &WorkerKey) -> io::Result<Vec<u8>> {
     let (model, salt) = model_and_salt(partition.key());
     let mut line = serde_json::to_vec(&WorkerBlocks {

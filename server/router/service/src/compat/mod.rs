@@ -35,7 +35,7 @@ use crate::json::{ErrorResponse, JsonError, parse_json};
 use crate::run_request;
 use crate::tenancy::partition_names::{DEFAULT_TENANT, served_name};
 
-/// Nesting depth of the field `token_ids` in a query. The parser exempts that list from its limit of JSON values.
+/// Nesting depth of the `token_ids` field in a query. The parser exempts that list from its JSON value limit.
 const TOKENS_DEPTH: Option<usize> = Some(1);
 
 /// Returns the compatible routes.
@@ -180,8 +180,7 @@ async fn query_by_hash(
     answer_query(lookup, namespace, body, QueryRequest::by_hash).await
 }
 
-/// Parses and answers a query. A large query runs on a thread for blocking work, so that it does not delay other
-/// requests.
+/// Parses and serves a query. A large query runs on a blocking thread, so that it does not delay other requests.
 async fn answer_query(
     lookup: Arc<PrefixLookup>,
     namespace: NamespaceId,
@@ -197,7 +196,7 @@ async fn answer_query(
     .await
 }
 
-/// Returns how many tokens of a chain each instance holds or can load from the nodes, in the format of the query.
+/// Returns how many tokens of a chain each instance holds or can load from the nodes, in the query's format.
 fn find_matches(
     lookup: &PrefixLookup,
     namespace: NamespaceId,

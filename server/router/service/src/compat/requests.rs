@@ -1,4 +1,4 @@
-//! Requests in the formats of Mooncake (RFC #1403) and of Dynamo's indexer.
+//! Request formats for Mooncake (RFC #1403) and Dynamo's indexer.
 //!
 //! *Source*: <https://github.com/kvcache-ai/Mooncake/issues/1403> and the API document of Mooncake's
 //! conductor; the requests of `dynamo.indexer` 1.6.1.
@@ -44,7 +44,7 @@ pub(super) enum InstanceName {
     Text(String),
 }
 
-/// The model and tenant of a request, under the field names of both formats.
+/// A request's model and tenant, under the field names from both formats.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 struct ModelScope {
     /// Name of the model in Mooncake's queries.
@@ -62,8 +62,7 @@ struct ModelScope {
     lora_id: Option<serde_json::Value>,
     /// Tokens in a block. Required in registrations.
     block_size: Option<u32>,
-    /// Salt that separates the blocks of this deployment from others of the same model.
-    /// `additionalsalt` is an alias.
+    /// Salt that separates this deployment's blocks from other deployments of the same model. `additionalsalt` is an alias.
     #[serde(alias = "additionalsalt")]
     additional_salt: Option<String>,
 }
@@ -78,7 +77,8 @@ pub(crate) struct RegisterRequest {
     /// Address from which the router can request missed events.
     replay_endpoint: Option<String>,
     dp_rank: Option<u32>,
-    /// Whether the registration ends when the publisher has been unreachable for 30 s. For callers that register again.
+    /// Whether the registration expires when the publisher has been unreachable for 30 s. Intended for callers that
+    /// re-register.
     #[serde(default)]
     expires: bool,
     #[serde(flatten)]
@@ -116,7 +116,7 @@ pub(crate) struct QueryRequest {
     scope: ModelScope,
 }
 
-/// The chain of a query, in one of its representations.
+/// A query's chain, in one of its representations.
 #[derive(Debug)]
 pub(super) enum QueriedChain {
     Tokens(Vec<u32>),

@@ -1,4 +1,4 @@
-//! Responses in the formats of Mooncake and Dynamo. The OpenAPI document is generated from these types.
+//! Mooncake and Dynamo response formats. The OpenAPI document is generated from these types.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::api::{StoreMatches, WorkerStore};
 use crate::ingest::{EngineKey, Registration, WorkerView};
 use crate::tenancy::partition_names::model_and_salt;
 
-/// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
-/// the tokens in the accelerator memory of each rank.
+/// The chain tokens that an instance holds. Each level reports the instance's best rank; `ranks` has the tokens in each
+/// rank's accelerator memory.
 ///
 /// *Units*: tokens.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,7 +24,7 @@ struct InstanceSummary {
     ranks: BTreeMap<u32, u64>,
 }
 
-/// Tokens of a chain that each instance holds, in the format of the request.
+/// The chain tokens that each instance holds, in the request's format.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(untagged)]
 pub(crate) enum InstanceMatches {
@@ -33,8 +33,8 @@ pub(crate) enum InstanceMatches {
     Mooncake(BTreeMap<String, BTreeMap<String, MooncakeMatch>>),
 }
 
-/// Response in the format of `dynamo.indexer`, for requests with the field `model_name`. It lists only
-/// instances that hold a part of the chain.
+/// Response in the `dynamo.indexer` format, for requests with the `model_name` field. It lists only instances that hold part
+/// of the chain.
 #[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct DynamoMatches {
     /// Tokens in the accelerator memory, by instance and rank.
@@ -75,8 +75,7 @@ pub(crate) struct MooncakeMatch {
 }
 
 impl InstanceSummary {
-    /// Adds the match of the instance in one partition. For each tier and rank, the longest match of all partitions
-    /// counts.
+    /// Adds the instance's match in one partition. For each tier and rank, the longest match across partitions wins.
     fn add(&mut self, instance: &InstanceMatch<'_>, query: &PrefixQuery) {
         self.gpu = self.gpu.max(instance.gpu_tokens);
         self.host = self.host.max(instance.host_tokens);
@@ -87,10 +86,10 @@ impl InstanceSummary {
         }
     }
 
-    /// Adds what one rank can load from the nodes after the `engine_tokens` in its own memory. The memory of the node on
-    /// the rank's host counts as its host memory, and everything else as its disk.
+    /// Adds what one rank can load from the nodes after the `engine_tokens` in its own memory. The local node's memory counts
+    /// as its host memory, and everything else as its disk.
     ///
-    /// As in a placement, that memory also counts after a gap. The system prompt of a session is often on another node.
+    /// As in a placement, that memory also counts after a gap. A session's system prompt is often on another node.
     fn add_stored(&mut self, worker: WorkerStore<'_>, engine_tokens: u64) {
         let Some(prefix) = worker.prefix else { return };
         let first_token = u32::try_from(engine_tokens).unwrap_or(u32::MAX);
@@ -233,7 +232,7 @@ pub(crate) struct InstanceView {
     lora_name: Option<String>,
     /// Tokens in a block.
     block_size: u32,
-    /// Address of the publisher of each rank. It is empty if Hearth's adapter forwards the events.
+    /// Each rank's publisher address. It is empty if Hearth's adapter forwards the events.
     endpoints: BTreeMap<String, String>,
     listeners: BTreeMap<String, ListenerView>,
 }

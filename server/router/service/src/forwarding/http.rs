@@ -1,5 +1,5 @@
-//! Forwarding of HTTP requests. They travel in the gRPC call `ForwardHttp`, because nodes reach each other only at
-//! their gRPC ports.
+//! HTTP request forwarding. Requests are tunnelled through the `ForwardHttp` gRPC call, because nodes reach each other only
+//! on their gRPC ports.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ pub(crate) async fn forward_http(
         request_in(&router.cluster, namespace, message).ok_or(RouterUnavailable::NamespaceDeleted)?;
 
     let timeout = match uri.path() {
-        // The router waits for a commit before it answers these requests.
+        // The router waits for a commit before it responds to these requests.
         "/register" | "/unregister" => REGISTER_TIMEOUT + FORWARD_TIMEOUT,
         _ => FORWARD_TIMEOUT,
     };

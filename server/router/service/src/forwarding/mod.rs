@@ -1,13 +1,12 @@
-//! Forwarding of calls to the router, by the nodes that are not the router.
+//! Call forwarding from other nodes to the router.
 //!
-//! A call is forwarded at most once: a node that receives a forwarded call answers or refuses it. Calls therefore
-//! cannot circulate while the nodes disagree about the router.
+//! A call is forwarded at most once: a node that receives a forwarded call serves or rejects it. Calls therefore cannot
+//! circulate while the nodes disagree about the router.
 //!
-//! The node that receives a call from a client checks the client's permissions, and counts the call's memory for the
-//! client's connection. It then calls the router with its own certificate, and names the client's namespace. This grants
-//! nothing more, because the permission for a call depends only on its path, and the answer only on the namespace
-//! (INV-TENANT). The report of an engine also depends on its sender's address, and is forwarded in a call of its own that
-//! only nodes may use.
+//! The node that receives a call from a client checks the client's permissions, and charges the call's memory to the client's
+//! connection. It then calls the router with its own certificate, and names the client's namespace. This grants nothing more,
+//! because the permission for a call depends only on its path, and the response only on the namespace (INV-TENANT). An engine
+//! report also depends on its sender's address, and is forwarded in a separate call that only nodes may use.
 
 mod http;
 mod service;
@@ -51,7 +50,7 @@ const _: () = assert!(
     "another node takes over when the router is declared down, and a caller must not wait beyond that"
 );
 
-/// The node that answers a call.
+/// The node that serves a call.
 pub(crate) enum Destination {
     ThisNode,
     Router(Arc<RouterConnection>),
@@ -83,7 +82,7 @@ pub(crate) enum RouterUnavailable {
     NamespaceDeleted,
 }
 
-/// Decides which node answers a call, and owns the connection to the router.
+/// Decides which node serves a call, and owns the connection to the router.
 pub(crate) struct Forwarder {
     node: Arc<LocalNode>,
     registry: Arc<Registry>,
@@ -96,8 +95,8 @@ impl Forwarder {
         Self { node, registry, connection: Mutex::default() }
     }
 
-    /// Returns the node that answers a gRPC call: this node, or the router to which the call has to be forwarded. A
-    /// call that another node has already forwarded is answered here or refused, so that calls cannot circulate.
+    /// Returns the node that serves a gRPC call: this node, or the router to which the call has to be forwarded. A call that
+    /// another node has already forwarded is served here or rejected, so that calls cannot circulate.
     pub(crate) async fn grpc_destination<Q: Sync>(
         &self,
         request: &Request<Q>,
@@ -109,8 +108,8 @@ impl Forwarder {
         Ok(Destination::ThisNode)
     }
 
-    /// Returns the node that answers the call of a client: this node if it is the router, or else a connection to the
-    /// router. If this node has just become the router, the call first waits until the registered engines are known.
+    /// Returns the node that serves a client's call: this node if it is the router, or else a connection to the router. If
+    /// this node has just become the router, the call first waits until the registered engines are known.
     pub(crate) async fn destination(&self) -> Result<Destination, RouterUnavailable> {
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
         if cluster.is_router() {
@@ -143,8 +142,8 @@ impl Forwarder {
         Ok(connection)
     }
 
-    /// Checks that this node is the router of the cluster from which a call was forwarded. A node of another cluster
-    /// may have taken the address of the router. `namespace` is the one in which this node has authorized the call.
+    /// Checks that this node is the router of the cluster from which a call was forwarded. A node from another cluster may
+    /// have taken over the router's address. `namespace` is the one in which this node has authorized the call.
     async fn accept_forwarded(&self, scope: &[u8], namespace: NamespaceId) -> Result<(), RouterUnavailable> {
         let cluster = self.node.cluster().ok_or(RouterUnavailable::Starting)?;
         if scope != scope_of(cluster.cluster_id(), namespace) || !cluster.is_router() {
@@ -163,8 +162,8 @@ impl RouterConnection {
         Ok(Self { cluster: cluster.clone(), node, channel })
     }
 
-    /// Forwards a call of the `Router` service to the router, and returns the answer by the caller's deadline. `call`
-    /// invokes the method on the client that it receives.
+    /// Forwards a `Router` service call to the router, and returns the response by the caller's deadline. `call` invokes the
+    /// method on the client that it receives.
     pub(crate) async fn forward_grpc<Q, A, F>(
         &self,
         received: Request<Q>,
@@ -180,9 +179,9 @@ impl RouterConnection {
         .await
     }
 
-    /// Forwards a gRPC call to the router, and returns the router's answer by the caller's deadline (INV-DEADLINE).
-    /// `call` invokes the method on the channel that it receives. An error of the router is passed on, and any other
-    /// failure becomes `UNAVAILABLE`.
+    /// Forwards a gRPC call to the router, and returns the router's response by the caller's deadline (INV-DEADLINE). `call`
+    /// invokes the method on the channel that it receives. An error from the router is passed on, and any other failure
+    /// becomes `UNAVAILABLE`.
     pub(crate) async fn forward_call<Q, A, F>(
         &self,
         received: Request<Q>,
@@ -243,17 +242,17 @@ impl RouterConnection {
         scope_of(self.cluster.cluster_id(), namespace)
     }
 
-    /// Returns the error for a call that this router has not answered.
+    /// Returns the error for a call that got no response from this router.
     fn unanswered(&self, cause: impl ToString) -> RouterUnavailable {
         RouterUnavailable::Unanswered { name: self.node.name.clone(), cause: cause.to_string() }
     }
 }
 
-/// Returns the value with which a call between nodes states its cluster and its namespace: the id of the cluster, followed
-/// by that of the namespace unless it is the default one.
+/// Returns the value that identifies the cluster and namespace in a call between nodes: the cluster id, followed by the
+/// namespace id unless the namespace is the default.
 ///
-/// A node of an earlier build ignores the header that names a namespace. It takes the longer value for another cluster, so
-/// it refuses a tenant's call instead of executing it in the default namespace (INV-TENANT, INV-WIRE).
+/// A node running an earlier build ignores the header that names a namespace. It reads the longer value as another cluster's
+/// id, so it refuses a tenant's call instead of executing it in the default namespace (INV-TENANT, INV-WIRE).
 pub(crate) fn scope_of(cluster: ClusterId, namespace: NamespaceId) -> Bytes {
     let mut scope = cluster.0.to_vec();
     if namespace != NamespaceId::DEFAULT {
@@ -262,9 +261,9 @@ pub(crate) fn scope_of(cluster: ClusterId, namespace: NamespaceId) -> Bytes {
     scope.into()
 }
 
-/// Whether an error status is the router's own answer to a call, as opposed to a failure to reach the router. A failed
-/// connection gives a status with a source error, a timeout gives `Cancelled`, and a node that is still joining its
-/// cluster gives `Unimplemented`.
+/// Whether an error status is the router's own response to a call, as opposed to a failure to reach the router. A failed
+/// connection gives a status with a source error, a timeout gives `Cancelled`, and a node that is still joining its cluster
+/// gives `Unimplemented`.
 fn is_from_router(status: &Status) -> bool {
     status.source().is_none() && !matches!(status.code(), Code::Cancelled | Code::Unimplemented)
 }

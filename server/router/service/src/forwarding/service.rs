@@ -34,7 +34,7 @@ pub(crate) struct RouterNodesService {
 impl RouterNodes for RouterNodesService {
     type ForwardHttpStream = BoxStream<'static, Result<ForwardHttpResponse, Status>>;
 
-    /// Answers an HTTP request that another node has forwarded, and streams the response back to that node.
+    /// Serves an HTTP request that another node has forwarded, and streams the response back to that node.
     async fn forward_http(
         &self,
         request: Request<ForwardHttpRequest>,
@@ -51,7 +51,7 @@ impl RouterNodes for RouterNodesService {
             .map_err(|error| Status::invalid_argument(format!("the request is not valid HTTP: {error}")))?;
         let Ok(mut response) = self.http_routes.clone().oneshot(request).await;
 
-        // The first message has the head of the response, and the others have the pieces of its body.
+        // The first message has the response head, and the others have the body chunks.
         let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
         let head = HttpHead {
             status: response.status().as_u16().into(),

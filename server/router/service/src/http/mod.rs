@@ -1,4 +1,4 @@
-//! The HTTP routes that every node answers itself, and the limit for the bodies of the router's routes.
+//! The HTTP routes that every node serves locally, and the body size limit for the router's routes.
 
 pub(crate) mod openapi;
 
@@ -16,7 +16,7 @@ use crate::json::ErrorResponse;
 
 static OPENAPI: LazyLock<utoipa::openapi::OpenApi> = LazyLock::new(openapi::openapi_document);
 
-/// Returns the HTTP routes of the router's API that every node answers itself.
+/// Returns the router API's HTTP routes that every node serves locally.
 pub fn local_http_routes() -> Router {
     Router::new()
         .route("/openapi.json", get(|| async { Json(&*OPENAPI) }))

@@ -1,4 +1,4 @@
-//! OpenAPI document of the router's HTTP API, generated from the request and response types.
+//! OpenAPI document for the router's HTTP API, generated from the request and response types.
 
 use hearth_proto::router;
 use utoipa::OpenApi;

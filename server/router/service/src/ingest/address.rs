@@ -1,4 +1,4 @@
-//! Addresses of event publishers.
+//! Event publisher addresses.
 
 use std::fmt;
 

@@ -1,6 +1,6 @@
-//! The engines that report to the router, and the prompt tokens that they have counted. Pure.
+//! The engines that report to the router, and their prompt token counts. The module performs no I/O.
 //!
-//! Each report has the whole state of its engine, so a new router knows all running engines after one interval.
+//! Each report carries the engine's full state, so a new router knows all running engines after one report interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,17 +23,17 @@ const ENGINES_PER_INTERVAL_MS: u32 = 2;
 /// Engines that lengthen the pause between two requests with KV events by a millisecond. The router receives at most about
 /// 20,000 such requests per second from a namespace, however short the steps of the engines are.
 const ENGINES_PER_EVENT_PAUSE_MS: usize = 20;
-/// Time after its last report for which an engine counts as running. One lost report does not end it.
+/// How long an engine counts as running after its last report. This tolerates one lost report.
 const RUNNING_MS: u64 = 20_000;
 /// Time after its last report for which an engine is remembered. If it returns later, its tokens are counted again.
 const REMEMBERED_MS: u64 = 3_600_000;
-/// Limit of the remembered engines of a namespace.
+/// Maximum engines tracked per namespace.
 const ENGINES_MAX: usize = ROUTER_PUBLISHERS_MAX;
-/// Limit of the memory for the adapters of all engines: 200 adapters on each of a thousand engines.
+/// Memory limit for all engines' adapters: enough for a thousand engines with 200 adapters each.
 const ALL_ADAPTERS_BYTES_MAX: usize = 64 << 20;
-/// Limit of the models of a namespace whose tokens are counted.
+/// Maximum models per namespace whose tokens are counted.
 const MODELS_MAX: usize = 1_024;
-/// Length of a period of [`RecentTokens`]. It spans the pauses between the turns of a conversation.
+/// Length of one [`RecentTokens`] period. It spans the pauses between conversation turns.
 const PERIOD_MS: u64 = 300_000;
 
 const _: () = {
@@ -87,7 +87,7 @@ pub(crate) struct ReportingEngine {
     last_priority_ms: Option<u64>,
 }
 
-/// The prompt tokens of an engine in the current period of [`PERIOD_MS`], and in the one before it.
+/// An engine's prompt tokens in the current [`PERIOD_MS`] period and in the previous one.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentTokens {
     period: u64,
@@ -106,7 +106,7 @@ pub(super) struct AnnouncedPublisher {
 /// The remembered engines of a model, ordered by their names in placements.
 pub(crate) type ModelEngines = Arc<[Arc<ReportingEngine>]>;
 
-/// The engines of all namespaces. Only the first report of a process may visit other engines.
+/// The engines in all namespaces. Only a process's first report may scan other engines.
 #[derive(Default)]
 pub(crate) struct EngineTable {
     namespaces: BTreeMap<NamespaceId, NamespaceEngines>,
@@ -124,9 +124,9 @@ struct NamespaceEngines {
     ids: BTreeSet<(String, u32, String)>,
     /// The memory that the adapters of all engines take.
     adapters_bytes: usize,
-    /// Number of the changes so far that matter to lookups or to the choice of the followed publishers.
+    /// Counts the changes that affect lookups or the set of followed publishers.
     revision: u64,
-    /// The engines of each model in this revision. Lookups use them without the lock of the table.
+    /// Each model's engines at this revision. Lookups use them without holding the table lock.
     by_model: BTreeMap<String, ModelEngines>,
     /// The tokens of all engines so far, by their first served name.
     totals: BTreeMap<String, PromptTokens>,
@@ -156,7 +156,7 @@ impl ReportingEngine {
         Some(self.reported_uptime_ms?.saturating_add(now_ms.saturating_sub(self.last_report_ms)))
     }
 
-    /// Whether the engine's own caches may still have blocks from before a purge of its model.
+    /// Whether the engine's prefix caches may still have blocks from before its model was purged.
     pub(super) fn must_be_emptied(&self, epochs: &PurgeEpochs) -> bool {
         let Some(model_tag) = self.model_tag else { return false };
         !self.has_stopped && self.cache_epoch.max(PurgeEpochs::FIRST) < epochs.of(model_tag)
@@ -224,9 +224,9 @@ impl RecentTokens {
 }
 
 impl EngineTable {
-    /// Stores the state that an engine has reported, and adds its new prompt tokens to the total of its model. The
-    /// caller has checked the report. `layout` is the id under which the engine's layout is registered, and `sender_host` the
-    /// host from which the report has come. Fails for a new engine if the namespace already has the maximum number of running engines.
+    /// Stores the state that an engine has reported, and adds its new prompt tokens to its model's total. The caller has
+    /// checked the report. `layout` is the id under which the engine's layout is registered, and `sender_host` the host that
+    /// sent the report. Fails for a new engine if the namespace already has the maximum number of running engines.
     pub(crate) fn record(
         &mut self,
         namespace: NamespaceId,
@@ -312,8 +312,8 @@ impl EngineTable {
         })
     }
 
-    /// Returns the adapters of a report, or none if the adapters of all engines would then exceed their limit. Lookups
-    /// assume that an engine without adapters has those of the other engines.
+    /// Returns a report's adapters, or none if they would exceed the limit for all engines' adapters. Lookups assume that an
+    /// engine without adapters has the same adapters as the other engines.
     fn adapters_to_keep(&self, namespace: NamespaceId, report: &ReportEngineRequest) -> Vec<EngineAdapter> {
         if report.adapters.is_empty() {
             return Vec::new();
@@ -352,8 +352,8 @@ impl EngineTable {
         }
     }
 
-    /// Returns the running engine of a namespace with this id and rank. If several claim the id, the result is
-    /// `None`, so that no engine receives the requests of another one.
+    /// Returns the running engine in a namespace with this id and rank. If several claim the id, the result is `None`, so
+    /// that no engine receives another engine's requests.
     pub(crate) fn find_by_id(
         &self,
         namespace: NamespaceId,
@@ -413,7 +413,7 @@ impl EngineTable {
         (engine_count / ENGINES_PER_EVENT_PAUSE_MS) as u32
     }
 
-    /// Returns the publishers of the running engines of all namespaces.
+    /// Returns the running engines' publishers across all namespaces.
     pub(super) fn publishers(&self) -> Vec<AnnouncedPublisher> {
         let engines = self.namespaces.values().flat_map(|table| table.engines.values());
         let running = engines.filter(|engine| engine.is_listed);
@@ -425,7 +425,7 @@ impl EngineTable {
         self.namespaces.get(&namespace).into_iter().flat_map(|table| table.engines.values())
     }
 
-    /// Returns the tokens of each model of a namespace.
+    /// Returns the token totals for each model in a namespace.
     pub(crate) fn totals(&self, namespace: NamespaceId) -> BTreeMap<String, PromptTokens> {
         self.namespaces.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
     }
@@ -490,7 +490,7 @@ impl NamespaceEngines {
         self.engines.insert(process.to_owned(), Arc::new(engine));
     }
 
-    /// Removes and returns the engine of a process. The caller begins a revision.
+    /// Removes and returns a process's engine. The caller starts a new revision.
     fn remove(&mut self, process: &str) -> Option<Arc<ReportingEngine>> {
         let engine = self.engines.remove(process)?;
         if let Some(worker) = &engine.worker {
@@ -582,7 +582,7 @@ impl NamespaceEngines {
         Ok(())
     }
 
-    /// Adds tokens to the total of a model, unless the model is new and the limit of models is reached.
+    /// Adds tokens to a model's total, unless the model is new and the model limit is reached.
     fn add_to_total(&mut self, model: &str, tokens: &PromptTokens) {
         if self.totals.len() < MODELS_MAX || self.totals.contains_key(model) {
             self.totals.entry(model.to_owned()).or_default().add(tokens);

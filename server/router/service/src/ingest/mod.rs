@@ -1,4 +1,4 @@
-//! Input from engines: their reports, the sources of their KV events, and the application of the events to the catalog.
+//! Input from engines: their reports, their KV event sources, and the catalog updates that the events cause.
 
 mod address;
 mod engines;
@@ -32,17 +32,16 @@ pub(super) use self::reports::EngineReports;
 pub(super) use self::serving_engines::ServingEngines;
 pub use self::sharing::RunningEngine;
 
-/// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
-/// model, and one for each adapter.
+/// Maximum partition memberships per publisher. Each data-parallel rank has one for the model and one per adapter.
 const FEED_PARTITIONS_MAX: usize = 64;
-/// Largest number of layer groups of one publisher whose attention type is remembered.
+/// Maximum layer groups per publisher whose attention type is tracked.
 const FEED_LAYER_GROUPS_MAX: usize = 1_024;
 
-/// Applies the events of one publisher to the partitions that its engine serves: one for the model, and one for
-/// each adapter. The publisher may report several data-parallel ranks, each of which is a worker.
+/// Applies one publisher's events to the partitions that its engine serves: one for the model, and one for each adapter. The
+/// publisher may report several data-parallel ranks, each of which is a worker.
 ///
-/// Only the worker for which the publisher was registered belongs to it exclusively. Its reports of other
-/// ranks are stored apart from those of other publishers, and are removed with it.
+/// Only the worker for which the publisher was registered belongs to it exclusively. Its reports for other ranks are stored
+/// separately from other publishers' reports, and are removed with it.
 struct EngineFeed {
     catalog: Arc<Catalog>,
     worker: WorkerKey,
@@ -110,8 +109,7 @@ impl EngineFeed {
     /// because there may be many events in a batch, or many batches in a row.
     ///
     /// # Errors
-    /// [`DecodeError`]. Nothing was applied, so the state of the worker is unknown, and the caller must
-    /// [`Self::clear`] it.
+    /// [`DecodeError`]. Nothing was applied, so the worker's state is unknown, and the caller must [`Self::clear`] it.
     async fn apply(&mut self, payload: &[u8], now_ms: u64) -> Result<(), DecodeError> {
         let batch = decode(payload)?;
         self.apply_batch(&batch, now_ms).await;
@@ -162,7 +160,7 @@ impl EngineFeed {
         removed_workers
     }
 
-    /// Applies the events of a batch in their order, and counts the outcome of each.
+    /// Applies a batch's events in order, and counts each outcome.
     async fn apply_batch(&mut self, batch: &Batch, now_ms: u64) {
         for (reason, count) in batch.dropped.iter() {
             counter!("hearth_router_events_dropped_total", "reason" => reason.as_str())
@@ -214,9 +212,9 @@ impl EngineFeed {
         }
     }
 
-    /// Adds the blocks of an event to the partition of their adapter. The event is dropped if its layers do not use
-    /// full attention, because only such blocks represent a whole prefix, or if its block size is not the registered
-    /// one. The error is the label under which a dropped event is counted.
+    /// Adds an event's blocks to their adapter's partition. The event is dropped if its layers do not use full attention,
+    /// because only such blocks represent a whole prefix, or if its block size is not the registered one. The error is the
+    /// label under which a dropped event is counted.
     fn apply_stored(&mut self, rank: u32, stored: &StoredEvent, now_ms: u64) -> Result<(), DropLabel> {
         if let Some(group) = stored.group
             && let Some(kind) = stored.spec_kind
@@ -242,7 +240,7 @@ impl EngineFeed {
         membership.add_blocks(stored, now_ms).map_err(ChangeError::as_str)
     }
 
-    /// Records the attention type of a layer group, unless the group is new and the limit of groups is reached.
+    /// Records a layer group's attention type, unless the group is new and the group limit is reached.
     fn remember_group(&mut self, group: LayerGroup, kind: SpecKind) {
         if self.groups.len() < FEED_LAYER_GROUPS_MAX || self.groups.contains_key(&group) {
             self.groups.insert(group, kind);
@@ -307,9 +305,8 @@ impl EngineFeed {
         self.memberships.iter().filter(move |membership| membership.worker.dp_rank() == rank)
     }
 
-    /// Returns the membership of a rank in the partition of an adapter. If the rank is new to that partition, the call
-    /// registers it in the catalog. Without an adapter, the partition is the one for which the publisher was
-    /// registered.
+    /// Returns a rank's membership in an adapter's partition. If the rank is new to that partition, the call registers it in
+    /// the catalog. Without an adapter, the partition is the one for which the publisher was registered.
     fn find_or_join_partition(
         &mut self,
         rank: u32,
@@ -374,8 +371,8 @@ impl PartitionMembership {
     }
 }
 
-/// Returns how many leading blocks of an event the router can identify by their tokens. That excludes blocks whose
-/// hashes have other inputs, such as images, and all blocks of an event that has no tokens or hashes pairs of tokens.
+/// Returns how many leading blocks in an event the router can identify by their tokens. That excludes blocks whose hashes
+/// have other inputs, such as images, and all blocks in an event that has no tokens or that hashes token pairs.
 fn count_identified_by_tokens(stored: &StoredEvent) -> usize {
     if stored.tokens.is_bigram || stored.tokens.ids.is_empty() {
         return 0;

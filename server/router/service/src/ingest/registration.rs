@@ -1,7 +1,8 @@
-//! Registrations of publishers of KV events, and the name and the source of events that follow from an engine's report. Pure.
+//! KV event publisher registrations, and the name and event source derived from an engine's report. The module performs no
+//! I/O.
 //!
-//! A report has only ports. The host is the one from which the report has come, so that no report can direct the router
-//! to another host.
+//! A report contains only ports. The host is always the report's sender, so that no report can direct the router to another
+//! host.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use hearth_router::catalog::{PartitionKey, WorkerKey};
 use super::address::PublisherAddress;
 use crate::tenancy::partition_names::DEFAULT_TENANT;
 
-/// Characters of the random name of a process that distinguish the engines of a host.
+/// How many characters from the random process name are used to distinguish engines on one host.
 const PROCESS_CHARS: usize = 8;
 
 /// Identifies a worker of a partition.
@@ -33,7 +34,7 @@ pub(crate) struct Registration {
     pub(crate) uses_dynamo_format: bool,
     pub(crate) endpoint: PublisherAddress,
     pub(crate) replay: Option<PublisherAddress>,
-    /// Whether the registration ends when the publisher has long been unreachable.
+    /// Whether the registration expires after the publisher has been unreachable for a long time.
     pub(crate) expires: bool,
 }
 
@@ -69,8 +70,8 @@ impl EventSource {
     }
 }
 
-/// Returns the host at which the router reaches the sender of a report, in the form that an address has. `node_address` is
-/// the `HOST:PORT` of the node that has received the report.
+/// Returns the host at which the router reaches a report's sender, formatted for use in an address. `node_address` is the
+/// `HOST:PORT` of the node that received the report.
 pub(crate) fn sender_host(sender: IpAddr, node_address: &str) -> String {
     match sender.to_canonical() {
         // The router may run on another host, for which this address would mean itself.

@@ -1,7 +1,7 @@
 //! Registry of the engines whose events the router follows.
 //!
-//! Engines with Hearth's adapter announce their events in each report. Other publishers are registered in the metadata
-//! of the cluster, so that each new router follows them too. A node follows publishers only while it is the router.
+//! Engines with Hearth's adapter announce their events in each report. Other publishers are registered in the cluster
+//! metadata, so that each new router follows them too. A node follows publishers only while it is the router.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::tenancy::partition_names::{split_namespace, with_namespace};
 use crate::usage::RecentUsage;
 use crate::{non_empty, unix_ms};
 
-/// Timeout of changing a registration in the metadata of the cluster. The commit may have to wait for an election.
+/// Timeout for changing a registration in the cluster metadata. The commit may have to wait for an election.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 /// Interval at which a node looks for changed registrations, and checks whether it is the router. A check that finds
 /// no change only reads the node's own copy of the control state.
@@ -40,7 +40,7 @@ const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time without a connection to its publisher after which a registration may expire. The router has discarded the
 /// publisher's blocks long before, so a new registration loses nothing.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(30);
-/// Limit of the workers and reservations of all namespaces. It exceeds what one fleet can have.
+/// Maximum workers and reservations across all namespaces. It exceeds what one fleet can have.
 const FLEET_ENTRIES_MAX: usize = 1 << 19;
 /// Interval at which the router looks for expired registrations. Each search locks the status of every publisher.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ const _: () = assert!(
 
 /// Owns the tasks that follow the registered engines. It discards the routing state when another node becomes the router.
 pub(crate) struct Registry {
-    /// Locked during every change, so that the old source of a worker has ended before a new one starts.
+    /// Locked during every change, so that a worker's old source has stopped before a new one starts.
     entries: Mutex<RegistryEntries>,
     /// Whether this node is the router and has applied the registrations.
     is_active: AtomicBool,
@@ -71,11 +71,11 @@ struct RegistryEntries {
     followed: BTreeMap<EngineKey, FollowedEngine>,
     /// The registrations and announcements that this router knows.
     registered: BTreeMap<EngineKey, AppliedRegistration>,
-    /// Number of the last change of the registrations that this router has applied.
+    /// The last registration revision that this router has applied.
     revision: u64,
     /// The registrations in the cluster after that change, each with its number.
     in_cluster: Vec<(Registration, u64)>,
-    /// Number of the last change of the announcements that this router has applied.
+    /// The last announcement revision that this router has applied.
     announced_revision: u64,
     /// Number of sources started so far. It gives each one a unique id.
     started_count: u64,
@@ -116,7 +116,7 @@ pub(crate) struct WorkerView {
     pub(crate) status: StatusView,
 }
 
-/// Numbers of the followed publishers, by the state of their connections.
+/// Followed publisher counts, by connection state.
 struct PublisherCounts {
     connected: usize,
     disconnected: usize,
@@ -145,12 +145,12 @@ impl Registry {
         }
     }
 
-    /// Waits until all tasks that follow publishers have ended. The caller must first cancel the token that it has
-    /// passed to [`Self::new`].
+    /// Waits until all tasks that follow publishers have exited. The caller must first cancel the token that it passed to
+    /// [`Self::new`].
     pub(crate) async fn close(&self) {
         let engines = std::mem::take(&mut self.entries.lock().await.followed);
         for followed in engines.into_values() {
-            // A task that panicked has ended too.
+            // A task that panicked has also exited.
             let _ = followed.task.await;
         }
     }
@@ -417,8 +417,8 @@ impl Registry {
         }
     }
 
-    /// Returns the numbers of connected and of disconnected publishers. Returns `None` instead of waiting if another
-    /// task holds the lock of the registry.
+    /// Returns the connected and disconnected publisher counts. Returns `None` instead of waiting if another task holds the
+    /// registry lock.
     fn count_publishers(&self) -> Option<PublisherCounts> {
         let entries = self.entries.try_lock().ok()?;
         let connected = entries.followed.values().filter(|engine| engine.status.view().is_connected).count();
@@ -482,7 +482,7 @@ impl Registry {
         let fleet = self.fleets.of(namespace);
         if let Some(previous) = entries.followed.remove(&key) {
             previous.stop().await;
-            // The worker has restarted, so its load and measurements are no longer valid.
+            // The worker has restarted, so its utilization and measurements are no longer valid.
             let worker_id = FamilyId::of(&partition).worker(&worker).id;
             fleet.lock().reset_worker(worker_id);
         } else if !entries.has_space_in(namespace) {
@@ -509,7 +509,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Ends the task that follows a publisher, if there is one, which removes its blocks from the catalog.
+    /// Cancels the task that follows a publisher, if there is one, which removes its blocks from the catalog.
     async fn stop_following(&self, entries: &mut RegistryEntries, key: &EngineKey) {
         if let Some(followed) = entries.followed.remove(key) {
             followed.stop().await;
@@ -541,8 +541,8 @@ impl RegistryEntries {
     }
 }
 
-/// Encodes the fields that identify a worker. The namespace is a part of the tenant, so the replicated state keeps the
-/// workers of two namespaces apart without a new version of its commands.
+/// Encodes the fields that identify a worker. The namespace is encoded in the tenant, so the replicated state keeps different
+/// namespaces' workers apart without a new command version.
 fn encode_key(key: &EngineKey) -> v1::Engine {
     let EngineKey { partition, worker } = key;
     v1::Engine {
@@ -556,7 +556,7 @@ fn encode_key(key: &EngineKey) -> v1::Engine {
     }
 }
 
-/// Encodes a registration for the metadata of the cluster. The endpoint has the namespace too. The router of an earlier
+/// Encodes a registration for the cluster metadata. The endpoint also includes the namespace. A router running an earlier
 /// build cannot read it, and so does not follow a tenant's engine in the default namespace (INV-TENANT).
 fn encode_engine(registration: &Registration) -> v1::Engine {
     v1::Engine {
@@ -588,7 +588,7 @@ fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
     })
 }
 
-/// Runs `work` to its end even if the caller is cancelled, because an HTTP client may disconnect at any time.
+/// Runs `work` to completion even if the caller is cancelled, because an HTTP client may disconnect at any time.
 async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
     match tokio::spawn(work).await {
         Ok(result) => result,
@@ -597,10 +597,10 @@ async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = T> + Se
 }
 
 impl FollowedEngine {
-    /// Cancels the task, and waits until it has ended.
+    /// Cancels the task, and waits for it to exit.
     async fn stop(self) {
         self.stop.cancel();
-        // A task that panicked has ended too.
+        // A task that panicked has also exited.
         let _ = self.task.await;
     }
 }

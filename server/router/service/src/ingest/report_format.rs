@@ -1,4 +1,4 @@
-//! The limits of an engine's report, and the id and the encoding of its layout.
+//! Engine report limits, layout ids and the layout encoding.
 
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX,
@@ -10,21 +10,21 @@ use prost::Message;
 
 use crate::error::ApiError;
 
-/// Limit of the served names of an engine.
+/// Maximum served names per engine.
 const SERVED_NAMES_MAX: usize = 16;
-/// Limit of the encoded layout, which every lookup of its model decodes.
+/// Size limit for the encoded layout, which every lookup for its model decodes.
 const LAYOUT_BYTES_MAX: usize = 8 << 10;
-/// Limit of the memory for the adapters of an engine.
+/// Memory limit for one engine's adapters.
 const ADAPTERS_BYTES_MAX: usize = 256 << 10;
-/// Limit of one encoded adapter. A lookup hashes its name and its path again for each block of the prompt.
+/// Size limit for one encoded adapter. A lookup rehashes the adapter's name and path for each prompt block.
 const ADAPTER_BYTES_MAX: usize = 2 << 10;
-/// Limit of each total of an engine: a million tokens per second for eight years.
+/// Upper bound for each total that an engine reports: a million tokens per second for eight years.
 const TOTAL_MAX: u64 = 1 << 48;
-/// Limit of the memory for the problems of an engine.
+/// Memory limit for one engine's problems.
 const PROBLEMS_BYTES_MAX: usize = 8 << 10;
-/// Limit of the traits of an engine, which become part of a command.
+/// Size limit for an engine's traits, which become part of a command.
 const TRAITS_BYTES_MAX: usize = 256 << 10;
-/// Limit of the number of a batch of KV events. It leaves space for the numbers of the following batches.
+/// Maximum sequence number for a KV event batch. It leaves headroom for subsequent batches.
 const EVENT_SEQ_MAX: u64 = 1 << 62;
 
 /// The id of a registered layout within its namespace.
@@ -155,7 +155,7 @@ fn check_layout(layout: &EngineLayout) -> Result<(), ApiError> {
     if layout.model_tag.len() != size_of::<ModelTag>() {
         return Err(LayoutError::Invalid("model tag").into());
     }
-    // A purge of the model would succeed without revoking the keys of such a layout.
+    // A model purge would succeed without revoking such a layout's keys.
     if layout.epoch == 0 {
         return Err(LayoutError::Invalid("purge epoch").into());
     }

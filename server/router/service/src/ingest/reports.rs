@@ -1,4 +1,5 @@
-//! What engines report to the router: their periodic reports, their forwarded KV events, and the measurements and load of workers.
+//! Handlers for what engines send to the router: periodic reports, forwarded KV events, and worker measurements and
+//! utilization.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -78,8 +79,8 @@ impl EngineReports {
         Ok(ReportEngineResponse { interval_ms, other_traits: Vec::new(), next_event_seq })
     }
 
-    /// Records the report of an engine in this router's table of engines, counts its prompt tokens in the metrics, and
-    /// passes its load and its measured prefills to the fleet. Returns the milliseconds until the next report.
+    /// Records an engine's report in this router's engine table, counts its prompt tokens in the metrics, and passes its
+    /// utilization and its measured prefills to the fleet. Returns the milliseconds until the next report.
     fn record_report(
         &self,
         namespace: NamespaceId,
@@ -134,8 +135,8 @@ impl EngineReports {
         }
     }
 
-    /// Returns the served models of all namespaces. The numbers of engines and tokens are filled only on the router,
-    /// because only the router records the reports of engines.
+    /// Returns the served models in all namespaces. The engine and token counts are filled in only on the router, because
+    /// only the router records engine reports.
     pub(crate) fn served_models(&self) -> Vec<ServedModel> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
         namespace_names(cluster).into_keys().flat_map(|namespace| self.served_models_in(namespace)).collect()
@@ -158,7 +159,7 @@ impl EngineReports {
             .collect()
     }
 
-    /// Returns the running engines of the namespace with this name.
+    /// Returns the running engines in the named namespace.
     pub(crate) fn running_engines_in(&self, namespace_name: &str) -> Vec<RunningEngine> {
         let Some(cluster) = self.node.cluster() else { return Vec::new() };
         let Some(namespace) = cluster.find_namespace(namespace_name) else { return Vec::new() };
@@ -286,7 +287,7 @@ impl EngineReports {
         self.table.lock().find_by_name(namespace, model, worker)?.uptime_ms(self.node.clock.now_ms())
     }
 
-    /// Returns a number that changes whenever an engine announces a publisher of KV events, or ends.
+    /// Returns a number that changes whenever an engine announces a KV event publisher or exits.
     pub(super) fn publishers_revision(&self) -> u64 {
         self.table.lock().revision()
     }
@@ -296,9 +297,8 @@ impl EngineReports {
         self.table.lock().publishers()
     }
 
-    /// Answers `ReportMeasurements`: passes the measured prefills and transfers of a worker, its load and its capacity
-    /// to the fleet, which uses them for placements. Values that are out of range are listed in the response, and do
-    /// not fail the call.
+    /// Handles `ReportMeasurements`: passes a worker's measured prefills and transfers, utilization and capacity to the
+    /// fleet, which uses them for placements. Out-of-range values are listed in the response, and do not fail the call.
     pub(crate) fn record_measurements(
         &self,
         namespace: NamespaceId,

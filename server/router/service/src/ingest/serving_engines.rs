@@ -1,7 +1,7 @@
-//! The engines that serve a model under one name. Pure.
+//! The engines that serve a model under one name. The module performs no I/O.
 //!
-//! The router follows the KV events of an engine only under its first served name, so that further names take no memory.
-//! A query under another name therefore reads the partitions of the first names, which may also have other engines.
+//! The router follows an engine's KV events only under its first served name, so that further names take no memory. A query
+//! under another name therefore reads the partitions for the first names, which may also have other engines.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,9 @@
-//! Whether each running engine shares its blocks, is alone or is off, and why (INV-VISIBLE). Pure.
+//! Each running engine's sharing state: whether it shares its blocks, is alone or is off, and why (INV-VISIBLE). The module
+//! performs no I/O.
 //!
-//! Engines report the problems that they can observe. This module adds those that only the router can observe: no
-//! other engine of the model has the same layout, the engine's caches are older than a purge, or it ignores the
-//! priorities of its requests.
+//! Engines report the problems that they can observe. This module adds those that only the router can observe: no other
+//! engine serving the model has the same layout, the engine's caches are older than a purge, or it ignores request
+//! priorities.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use hearth_proto::router::{EngineProblem, PromptTokens, SharingState};
 use super::engines::ReportingEngine;
 use super::report_format::RegistrationId;
 
-/// Limit of the engines of a namespace whose traits are compared. Traits are long, and each status repeats the work.
+/// Maximum engines per namespace whose traits are compared. Traits are long, and each status request repeats the work.
 const COMPARED_ENGINES_MAX: usize = 8;
 /// Limit of the characters with which a cause names the differing traits.
 const DIFFERENCES_CHARS_MAX: usize = 200;
 
-/// A running engine with the problems of all its processes. Its texts come from the engine, and are not escaped.
+/// A running engine with the problems from all its processes. Its strings come from the engine, and are not escaped.
 #[derive(Clone, Debug, Default)]
 pub struct RunningEngine {
     /// The name of its namespace.
@@ -34,14 +35,13 @@ pub struct RunningEngine {
 }
 
 impl RunningEngine {
-    /// Returns the state that results from its worst problem.
+    /// Returns the sharing state that results from the engine's worst problem.
     pub fn state(&self) -> SharingState {
         self.problems.iter().map(EngineProblem::state).max().unwrap_or(SharingState::Sharing)
     }
 }
 
-/// Returns the engines that the running `processes` of a namespace belong to. `traits_of` returns the traits of a
-/// registered layout.
+/// Returns the engines to which a namespace's running `processes` belong. `traits_of` returns a registered layout's traits.
 pub(super) fn running_engines(
     namespace: &str,
     mut processes: Vec<Arc<ReportingEngine>>,
@@ -126,9 +126,9 @@ pub(super) fn running_engines(
     engines
 }
 
-/// Returns the index of each engine whose layout differs from those of all other engines of its model, with the index of
-/// an engine that has the commonest other layout. The only engine of a model is not alone, because the next one can
-/// load its blocks. `processes` has the main process of each engine.
+/// Returns the index of each engine whose layout no other engine serving its model shares, paired with the index of an engine
+/// that has the most common other layout. A model's only engine is not alone, because the next one can load its blocks.
+/// `processes` has each engine's main process.
 fn find_lone_engines(
     engines: &[RunningEngine],
     processes: &[&ReportingEngine],

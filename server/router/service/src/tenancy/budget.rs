@@ -1,4 +1,4 @@
-//! A limit for the work in progress, which all namespaces share by the rule of [`SharedUse`].
+//! A limit on work in progress, which all namespaces share according to [`SharedUse`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use hearth_proto::NamespaceId;
 use hearth_proto::limits::SharedUse;
 use parking_lot::Mutex;
 
-/// A budget of bytes or of calls. Clones share it.
+/// A budget in bytes or calls. Clones share it.
 #[derive(Clone)]
 pub(crate) struct NamespaceBudget {
     limit: usize,

@@ -1,7 +1,7 @@
-//! One fleet for each namespace.
+//! Per-namespace fleets.
 //!
-//! Callers choose the ids of their requests and the names of their sessions and workers, and they report the measurements
-//! from which a fleet learns. In a common fleet, one tenant could therefore change the placements of another.
+//! Callers choose their request ids, session names and worker names, and they report the measurements from which a fleet
+//! learns. In a shared fleet, one tenant could therefore influence another tenant's placements.
 
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl Fleets {
         }
     }
 
-    /// Stops or resumes the growth of each fleet, so that all share a limit of `entries_max` workers and reservations.
+    /// Stops or resumes each fleet's growth, so that all fleets share a limit of `entries_max` workers and reservations.
     pub(crate) fn limit_entries(&self, entries_max: usize, now_ms: u64) {
         let fleets = self.all();
         let mut counts = Vec::new();

@@ -1,4 +1,4 @@
-//! The parts of the router that keep namespaces from affecting each other (INV-TENANT).
+//! Namespace isolation in the router (INV-TENANT).
 
 mod budget;
 mod fleets;

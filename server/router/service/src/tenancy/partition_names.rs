@@ -1,4 +1,4 @@
-//! Conversion between the tenant and model in requests and the names of partitions.
+//! Conversion between a request's tenant and model, and partition names.
 
 use std::borrow::Cow;
 
@@ -7,14 +7,13 @@ use hearth_router::catalog::PartitionKey;
 
 /// Tenant of requests that name none.
 pub(crate) const DEFAULT_TENANT: &str = "default";
-/// Separator between a model and a salt, which keeps its blocks apart from those of other
-/// deployments of the model.
+/// Separator between a model name and a salt. The salt keeps a deployment's blocks apart from other deployments of the model.
 const SALT_SEPARATOR: char = '\u{1f}';
 
-/// The character before and after the id of a namespace at the start of a stored text.
+/// The character that encloses the namespace id at the start of a stored string.
 pub(crate) const NAMESPACE_MARK: char = '\u{1f}';
 
-/// Returns a text of a registration with its namespace in front. A text of the default namespace stays as it is.
+/// Prefixes a registration string with its namespace. Strings in the default namespace are unchanged.
 pub(crate) fn with_namespace(namespace: NamespaceId, text: &str) -> String {
     if namespace == NamespaceId::DEFAULT {
         return text.to_owned();

@@ -1,4 +1,4 @@
-//! The free runs of a tier: by position, to merge neighbours, and by length, to find the tightest fit.
+//! A tier's free runs, indexed by position to merge neighbours and by length to find the best fit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -6,7 +6,7 @@ use std::ops::Range;
 /// Free runs that neither overlap nor touch, unless a boundary lies between them.
 #[derive(Default)]
 pub(super) struct FreeRuns {
-    /// The end of each run by its start.
+    /// Maps each run's start to its end.
     by_start: BTreeMap<u64, u64>,
     by_len: BTreeSet<RunKey>,
     sectors: u64,
@@ -65,8 +65,8 @@ impl FreeRuns {
         self.shortest_first(stripe, sectors).next()
     }
 
-    /// Returns the start of a record of `sectors` in a run. If the rest is too short for another such record, it remains on
-    /// the side of the nearest other run. As records are replaced, such gaps thus approach each other and merge.
+    /// Returns where a record of `sectors` starts within a run. If the remainder is too short for another such record, it is
+    /// left on the side facing the nearest other run. As records are replaced, these gaps move towards each other and merge.
     pub(super) fn start_in(&self, run: &Range<u64>, sectors: u64) -> u64 {
         let before =
             self.by_start.range(..run.start).next_back().map_or(u64::MAX, |(_, end)| run.start - end);

@@ -1,18 +1,17 @@
-//! The space map of a tier: which sectors hold records, and which are free.
+//! A tier's space map: which sectors hold records and which are free.
 //!
-//! A record takes exactly its own length anywhere in the tier. It goes to the tightest free run, and released
-//! sectors merge with the free ones beside them. So no space is bound to a record size, every block can be
-//! evicted alone, and nothing is ever moved.
+//! A record occupies exactly its own length, anywhere in the tier. Allocation is best-fit, and released sectors merge with
+//! adjacent free sectors. No space is therefore tied to a record size, every block can be evicted individually, and records
+//! are never moved.
 //!
-//! If no free run is long enough, the caller evicts blocks in its own order until one is. With that order alone,
-//! a long record among many short ones could empty the tier. So when a twelfth of the tier is free and still no run
-//! fits ([`SpaceMap::is_scattered`]), the caller evicts the blocks of one window instead
-//! ([`SpaceMap::cheapest_window`]).
+//! If no free run is long enough, the caller evicts blocks in eviction order until one is. With that order alone, one long
+//! record among many short ones could empty the tier. So when a twelfth of the tier is free and still no run fits
+//! ([`SpaceMap::is_scattered`]), the caller evicts the blocks in one window instead ([`SpaceMap::cheapest_window`]).
 //!
-//! Extents are the units in which a tier grows, shrinks and fails. Records may cross from one extent to the next
-//! where the device continues. The map does no I/O and does not know the contents of records.
+//! A tier grows, shrinks and fails in whole extents. Records may span extents that are contiguous on the device. The map does
+//! no I/O and does not know the record contents.
 //!
-//! *Invariant*: every sector of an extent in service is in exactly one free run, record or reservation (INV-LEAK).
+//! *Invariant*: every sector of an in-service extent is in exactly one free run, record or reservation (INV-LEAK).
 
 mod free_runs;
 mod record_table;
@@ -40,13 +39,13 @@ const FREE_DIVISOR: u64 = 12;
 /// Maximum length of a record: the table stores lengths in 16 bits.
 pub(crate) const RECORD_SECTORS_MAX: u32 = 65_535;
 
-/// Sectors of a record with a payload of `payload_len` bytes and its footer.
+/// Returns the sector count for a record with a `payload_len`-byte payload and its footer.
 pub(crate) fn record_sectors(payload_len: usize) -> u32 {
     let sectors = (payload_len + RECORD_FOOTER_BYTES).div_ceil(SECTOR_BYTES);
     u32::try_from(sectors).expect("payloads are bounded by BLOCK_BYTES_MAX")
 }
 
-/// The space of one tier. Sectors are numbered through all extents: positions have 64 bits, lengths of records 32.
+/// One tier's space map. Sectors are numbered across all extents. Positions are 64-bit and record lengths are 32-bit.
 pub(crate) struct SpaceMap {
     extent_sectors: u64,
     extents: Vec<Extent>,
@@ -66,7 +65,7 @@ pub(crate) struct SpaceMap {
 
 struct Extent {
     stripe: u16,
-    /// True if the extent begins where the previous one ends on its device.
+    /// True if the extent starts where the previous one ends on its device.
     continues: bool,
     state: ExtentState,
     /// The last scrub round in which sectors of the extent were allocated or lost their block; zero if there is none.
@@ -120,8 +119,8 @@ impl SpaceMap {
         self.extents.len() as u32
     }
 
-    /// True if `sectors` is a valid length for a record, and a record of that length at `start` would end within the
-    /// tier. Recovery checks the entries of the index on disk with this.
+    /// True if `sectors` is a valid record length, and a record of that length at `start` would end within the tier. Recovery
+    /// uses this to validate on-disk index entries.
     pub(crate) fn contains(&self, start: u64, sectors: u32) -> bool {
         (1..=RECORD_SECTORS_MAX).contains(&sectors) && start.saturating_add(sectors.into()) <= self.end()
     }
@@ -145,9 +144,9 @@ impl SpaceMap {
         true
     }
 
-    /// Removes loaded records until no two overlap, and returns the owners of the removed records. Records overlap only
-    /// if the index on disk contradicts itself. `prefer` receives the owners of two overlapping records, and returns the
-    /// owner whose record stays.
+    /// Removes loaded records until no two overlap, and returns the removed records' owners. Records overlap only if the
+    /// on-disk index is inconsistent. `prefer` receives the owners of two overlapping records, and returns the owner whose
+    /// record stays.
     pub(crate) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<u32> {
         let removed = self.records.resolve_overlaps(prefer);
         for record in &removed {
@@ -182,8 +181,7 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Absent
     }
 
-    /// Clears the failure of an extent without records. The extent stays
-    /// out of service until [`SpaceMap::put_in_service`].
+    /// Clears an empty extent's failed state. The extent stays out of service until [`SpaceMap::put_in_service`].
     pub(crate) fn reuse_failed(&mut self, extent: u32) {
         self.set_state(extent, ExtentState::Absent);
     }
@@ -205,13 +203,13 @@ impl SpaceMap {
         self.extents[extent as usize].state == ExtentState::Withdrawn
     }
 
-    /// True if the record that begins at a sector lies in an extent out of service, in full or in part.
+    /// True if the record that starts at a sector lies fully or partly in an out-of-service extent.
     pub(crate) fn is_out_of_service(&self, start: u64) -> bool {
         self.extents_of_record(start).any(|extent| !self.is_in_service(extent))
     }
 
-    /// Returns the extents that the record at sector `start` spans. If no record begins there, returns the extent of that
-    /// sector.
+    /// Returns the extents that the record at sector `start` spans. If no record starts there, returns the extent that
+    /// contains the sector.
     pub(crate) fn extents_of_record(&self, start: u64) -> Range<u32> {
         let end = self.record_at(start).map_or(start + 1, |record| record.end());
         self.extents_of(start..end)
@@ -239,7 +237,7 @@ impl SpaceMap {
     }
 
     /// Allocates a record of `sectors` in the shortest free run that fits, and returns its first sector. The stripes are
-    /// tried in the order of their rotation. Returns `None` if no run is long enough.
+    /// tried in rotation order. Returns `None` if no run is long enough.
     pub(crate) fn allocate(&mut self, sectors: u32) -> Option<u64> {
         self.allocate_preferring(None, sectors)
     }
@@ -252,7 +250,7 @@ impl SpaceMap {
             let Some(run) = self.free.tightest(stripe, sectors.into()) else { continue };
             self.cursor.advance(stripe, sectors, self.extent_sectors);
 
-            // The rest of a run at the end of a slab joins the extents by which the slab grows.
+            // A run's remainder at the end of a slab merges with the extents added when the slab grows.
             let start =
                 if self.is_boundary(run.end) { run.start } else { self.free.start_in(&run, sectors.into()) };
             let end = start + u64::from(sectors);
@@ -265,29 +263,28 @@ impl SpaceMap {
         None
     }
 
-    /// Frees the sectors of the record that begins at `start`.
-    /// The caller must no longer read or write the record.
+    /// Frees the record that starts at `start`. The caller must no longer read or write the record.
     pub(crate) fn release(&mut self, start: u64) {
         let range = self.remove_record(start).range();
         self.add_free(range);
     }
 
-    /// True if at least a twelfth of the tier is free, and the free sectors add up to at least `sectors`. The caller asks
+    /// True if at least a twelfth of the tier is free, and the free sectors add up to at least `sectors`. The caller calls
     /// this when no free run fits a record. True then means that the free space is fragmented, so the caller should evict
-    /// adjacent blocks instead of more blocks in their usual order.
+    /// adjacent blocks instead of more blocks in eviction order.
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {
         let capacity_sectors = u64::from(self.in_service_count) * self.extent_sectors;
         let free_sectors = self.free.sectors();
         free_sectors >= capacity_sectors / FREE_DIVISOR && free_sectors >= u64::from(sectors)
     }
 
-    /// The record that begins at a sector.
+    /// The record that starts at a sector.
     pub(crate) fn record_at(&self, start: u64) -> Option<Record> {
         self.records.get(start)
     }
 
-    /// Sets or clears the owner of the record at `start`. The owner is the handle of the block's index entry, and is set
-    /// while the block is in the eviction queues. It lets the caller find the blocks to evict from a range of sectors.
+    /// Sets or clears the owner of the record at `start`. The owner is the block's index entry handle, and is set while the
+    /// block is in the eviction queues. It lets the caller find the blocks to evict from a sector range.
     pub(crate) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
         self.records.set_owner(start, owner);
         if owner.is_none() {
@@ -337,8 +334,8 @@ impl SpaceMap {
         u64::from(self.count()) * self.extent_sectors
     }
 
-    /// Gives an extent a `state` other than `InService`, so that no further record is allocated there. Also ends the
-    /// reservation of a window.
+    /// Gives an extent a `state` other than `InService`, so that no further record is allocated there. Also releases the
+    /// window reservation.
     fn take_out_of_service(&mut self, extent: u32, state: ExtentState) {
         // The reserved window may lie in this extent.
         self.end_reservation();
@@ -346,7 +343,7 @@ impl SpaceMap {
         self.set_state(extent, state);
     }
 
-    /// Sets the state of an extent and updates the counts of extents.
+    /// Sets an extent's state and updates the extent counts.
     fn set_state(&mut self, extent: u32, state: ExtentState) {
         let previous_state = std::mem::replace(&mut self.extents[extent as usize].state, state);
         match previous_state {
@@ -444,8 +441,8 @@ impl SpaceMap {
         self.free.insert(stripe, run);
     }
 
-    /// Removes the sectors of `range` from the free runs, and splits the runs that reach beyond the range. Sectors of the
-    /// range that are not free are ignored.
+    /// Removes `range` from the free runs, and splits the runs that reach beyond the range. Sectors in the range that are not
+    /// free are ignored.
     fn cut_free(&mut self, range: Range<u64>) {
         while let Some(run) = self.free.first_in(&range) {
             let stripe = self.stripe_of(run.start);

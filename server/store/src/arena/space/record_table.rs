@@ -1,10 +1,10 @@
-//! The allocated records of a tier in the order of their positions: 8 bytes for each.
+//! A tier's allocated records, sorted by position, at 8 bytes each.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Number of sectors that one page of the table covers. It is small enough that inserting into a page full of
-/// one-sector records moves at most 8 KiB.
+/// Number of sectors that one table page covers. It is small enough that inserting into a page full of one-sector records
+/// moves at most 8 KiB.
 const PAGE_SECTORS: u64 = 1_024;
 /// The owner of a record that is being written, read or released.
 const NO_OWNER: u32 = u32::MAX;
@@ -16,7 +16,7 @@ pub(crate) struct Record {
     pub(crate) start: u64,
     /// Length of the record in sectors.
     pub(crate) sectors: u32,
-    /// The handle of the index entry of the record's block; `None` while the block is not in the eviction queues.
+    /// The index entry handle for the record's block; `None` while the block is not in the eviction queues.
     pub(crate) owner: Option<u32>,
 }
 
@@ -129,7 +129,7 @@ impl RecordTable {
         records
     }
 
-    /// Removes the record that begins at a sector.
+    /// Removes the record that starts at a sector.
     pub(super) fn remove(&mut self, start: u64) -> Record {
         let (page, _) = position(start);
         let (records, index) = self.find_mut(start).expect("a released record is allocated (INV-LEAK)");
@@ -145,7 +145,7 @@ impl RecordTable {
         records[index].owner = owner.unwrap_or(NO_OWNER);
     }
 
-    /// The record that begins at a sector.
+    /// The record that starts at a sector.
     pub(super) fn get(&self, start: u64) -> Option<Record> {
         let (page, offset) = position(start);
         let records = self.pages.get(&page)?;
@@ -153,7 +153,7 @@ impl RecordTable {
         Some(Record::unpack(page, records[index]))
     }
 
-    /// The last record that begins before a sector.
+    /// The last record that starts before a sector.
     pub(super) fn last_before(&self, sector: u64) -> Option<Record> {
         let (last_page, _) = position(sector);
         for (page, records) in self.pages.range(..=last_page).rev() {
@@ -173,7 +173,7 @@ impl RecordTable {
         reaching_into.into_iter().chain(beginning_inside)
     }
 
-    /// The records that begin at a sector or later, in order.
+    /// The records that start at a sector or later, in order.
     fn at_or_after(&self, sector: u64) -> impl Iterator<Item = Record> {
         let (first_page, _) = position(sector);
         self.pages.range(first_page..).flat_map(move |(page, records)| {
@@ -182,7 +182,7 @@ impl RecordTable {
         })
     }
 
-    /// Finds the record that begins at `start`. Returns the list of its page and its index in that list.
+    /// Finds the record that starts at `start`. Returns its page's record list and its index in that list.
     fn find_mut(&mut self, start: u64) -> Option<(&mut Vec<PackedRecord>, usize)> {
         let (page, offset) = position(start);
         let records = self.pages.get_mut(&page)?;
@@ -191,12 +191,12 @@ impl RecordTable {
     }
 }
 
-/// The page of a sector, and the offset of the sector in that page.
+/// Returns a sector's page and its offset within that page.
 fn position(sector: u64) -> (u64, u16) {
     (sector / PAGE_SECTORS, (sector % PAGE_SECTORS) as u16)
 }
 
-/// The number of the sorted `records` of a page that begin before a sector.
+/// Counts the records in a page's sorted `records` that start before a sector.
 fn count_before(page: u64, records: &[PackedRecord], sector: u64) -> usize {
     records.partition_point(|packed| Record::unpack(page, *packed).start < sector)
 }

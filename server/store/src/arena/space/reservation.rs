@@ -1,4 +1,4 @@
-//! The reservation of a window for a record that cannot wait for a window without leased blocks.
+//! Window reservation, for a record that cannot wait until a window has no leased blocks.
 
 use std::ops::Range;
 
@@ -44,7 +44,7 @@ impl SpaceMap {
         Some(range.start)
     }
 
-    /// Ends the reservation if the reserved window has exactly `sectors`. Returns true if a reservation has ended.
+    /// Releases the reservation if the reserved window has exactly `sectors`. Returns true if a reservation was released.
     pub(crate) fn end_reservation_for(&mut self, sectors: u32) -> bool {
         if !self.reserved.as_ref().is_some_and(|reserved| reserved.is_for(sectors)) {
             return false;
@@ -53,7 +53,7 @@ impl SpaceMap {
         true
     }
 
-    /// Ends the reservation: its free sectors serve any record again.
+    /// Releases the reservation, so that any record can use its free sectors again.
     pub(crate) fn end_reservation(&mut self) {
         if let Some(ReservedRange { range, .. }) = self.reserved.take() {
             self.add_gaps(range);

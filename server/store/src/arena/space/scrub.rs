@@ -1,4 +1,5 @@
-//! A pass over all sectors of a tier that hold no block, so that their old contents can be erased while the tier serves.
+//! Scrubbing: a pass over a tier's sectors that hold no block, so that their old contents can be erased while the tier is
+//! online.
 
 use std::ops::Range;
 
@@ -41,8 +42,8 @@ impl SpaceMap {
         range.end - range.start - owned_sectors
     }
 
-    /// Decides the next step of a scrub, which erases all sectors that hold no block. `range` is the rest to examine, and
-    /// lies within one extent. Returns the step for the first sectors of `range`, and the end of those sectors.
+    /// Decides the next scrub step. A scrub erases all sectors that hold no block. `range` is the remaining range to examine,
+    /// and lies within one extent. Returns the step for the first sectors in `range`, and where those sectors end.
     ///
     /// For [`ScrubStep::Erase`], up to `sectors_max` sectors are allocated as a record, so that no put uses them
     /// meanwhile. The caller erases and releases that record.

@@ -1,4 +1,4 @@
-//! The rotation of new records over the stripes of a tier.
+//! Round-robin placement of new records across a tier's stripes.
 
 /// Sectors that go to one stripe before the next one takes over (4 MiB): few enough that a burst of puts, and
 /// the reads that one connection has in flight, keep all slabs busy. Longer records change the stripe each time.
@@ -21,8 +21,8 @@ impl StripeCursor {
         (first..count).chain(0..first)
     }
 
-    /// Records that `sectors` were allocated on `stripe`. If the stripe did not have the turn, its turn begins now: it
-    /// receives the next records too, until it has had its share of sectors.
+    /// Records that `sectors` were allocated on `stripe`. The stripe becomes the current stripe if it was not already, and
+    /// receives further records until it has had its share of sectors.
     pub(super) fn advance(&mut self, stripe: u16, sectors: u32, extent_sectors: u64) {
         let is_new_turn = self.sectors_left == 0 || self.stripe != stripe;
         if is_new_turn {

@@ -1,4 +1,4 @@
-//! Windows: adjacent records and free runs that are long enough for a record together.
+//! Windows: adjacent records and free runs that together are long enough for a new record.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -34,13 +34,13 @@ struct ValuedRecord<V> {
 }
 
 impl SpaceMap {
-    /// Finds adjacent records whose eviction frees `sectors` in one piece, together with the free runs between them. Such
-    /// a range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs,
-    /// the record at `victim_sector` and a few other positions are compared. Returns the cheapest of those, or `None` if there is
+    /// Finds adjacent records whose eviction frees `sectors` contiguously, together with the free runs between them. Such a
+    /// range is a window, and costs as much as its most valuable record. Only the windows around the longest free runs, the
+    /// record at `victim_sector` and a few other positions are compared. Returns the cheapest one, or `None` if there is
     /// none.
     ///
-    /// `value_of` receives the owner of a record, if the record has one. It returns the value of the record in the order
-    /// of eviction, or `None` if the record must stay, for example because it is leased.
+    /// `value_of` receives a record's owner, if it has one. It returns the record's value in eviction order, or `None` if the
+    /// record must stay, for example because it is leased.
     pub(crate) fn cheapest_window<V: Ord + Copy>(
         &self,
         sectors: u32,
@@ -72,8 +72,8 @@ impl SpaceMap {
         records.map(|record| record.start..record.start)
     }
 
-    /// Grows a window of `sectors` from each of the free runs, and returns the window whose most valuable record has the
-    /// lowest value. Of equal windows the first wins. `value_of` is described at [`Self::cheapest_window`].
+    /// Grows a window of `sectors` from each free run, and returns the window whose most valuable record has the lowest
+    /// value. On a tie, the first window wins. `value_of` is described at [`Self::cheapest_window`].
     fn cheapest_around<V: Ord + Copy>(
         &self,
         free_runs: impl Iterator<Item = Range<u64>>,
@@ -109,7 +109,7 @@ impl SpaceMap {
         while window.range.end - window.range.start < sectors {
             let before = self.record_before(window.range.start);
             let before = before.and_then(|record| self.evaluate(record, value_bound, value_of));
-            // An empty window may begin at a boundary.
+            // An empty window may start at a boundary.
             let end = window.range.end;
             let after = if window.range.is_empty() { self.records.get(end) } else { self.record_after(end) };
             let after = after.and_then(|record| self.evaluate(record, value_bound, value_of));
@@ -127,8 +127,8 @@ impl SpaceMap {
         Some(window)
     }
 
-    /// Returns `record` with its value if a growing window may include it. Returns `None` if its eviction would not free
-    /// all its sectors, if `value_of` says that it must stay, or if its value is not below `value_bound`.
+    /// Returns `record` with its value if a growing window may include it. Returns `None` if its eviction would not free all
+    /// its sectors, if `value_of` reports that it must stay, or if its value is not below `value_bound`.
     fn evaluate<V: Ord + Copy>(
         &self,
         record: Record,
@@ -167,7 +167,7 @@ impl SpaceMap {
         !is_reserved && self.extents_of(range).all(|extent| self.is_in_service(extent))
     }
 
-    /// The record that ends where a window begins, unless a boundary lies between them.
+    /// The record that ends where a window starts, unless a boundary lies between them.
     fn record_before(&self, start: u64) -> Option<Record> {
         if self.is_boundary(start) {
             return None;
@@ -175,7 +175,7 @@ impl SpaceMap {
         self.records.last_before(start).filter(|record| record.end() == start)
     }
 
-    /// The record that begins where a window ends, unless a boundary lies between them.
+    /// The record that starts where a window ends, unless a boundary lies between them.
     fn record_after(&self, end: u64) -> Option<Record> {
         if self.is_boundary(end) {
             return None;

@@ -1,4 +1,4 @@
-//! The storage of a device: a file, or a raw block device.
+//! A device's backing storage: a file or a raw block device.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Seek, SeekFrom};
@@ -15,8 +15,7 @@ use super::FileSystemSpace;
 use crate::arena::NumaNode;
 use crate::error::DeviceError;
 
-/// How long opening a block device waits for its previous user: the kernel releases the ring of an ended
-/// process with a delay.
+/// How long opening a block device waits for its previous user. The kernel releases an exited process's ring after a delay.
 const DEVICE_BUSY_MS_MAX: u64 = 1_000;
 /// Number of further attempts to open a device that is busy.
 const DEVICE_BUSY_RETRIES_MAX: u64 = 100;
@@ -87,7 +86,7 @@ impl SlabFile {
 
     /// Describes the change if the slab has shrunk, or if `path` leads to another file or device now.
     fn detect_change(&self, path: &Path) -> io::Result<Option<String>> {
-        // The kernel may answer the other calls from its cache of attributes, but it sends this one to a file server.
+        // The kernel may serve the other calls from its attribute cache, but it sends this one to a file server.
         rustix::fs::fstatfs(&self.file)?;
 
         // A device that was pulled or has lost its controller has length 0, and fails writes with the error of a full disk.
@@ -104,10 +103,10 @@ impl SlabFile {
         Ok(None)
     }
 
-    /// Overwrites the sectors in `len` bytes from `offset` on with zeros, except those that are zero already. Returns the
+    /// Overwrites the sectors in `len` bytes starting at `offset` with zeros, except those that are zero already. Returns the
     /// bytes written, which are durable only after [`Self::sync`]. The call needs `len` bytes of memory.
     ///
-    /// Only a write replaces the bytes on the device. The modes of fallocate(2) change the file system's metadata.
+    /// Only a write replaces the bytes on the device. The fallocate(2) modes change the file system's metadata.
     pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<u64> {
         if self.is_hole(offset, len) {
             return Ok(0);
@@ -166,7 +165,7 @@ impl SlabFile {
         self.kind == FileKind::BlockDevice
     }
 
-    /// The number of the NUMA node of the device, or of the device that holds the file.
+    /// The NUMA node id for the device, or for the device that holds the file.
     pub(crate) fn numa_node(&self) -> Option<u32> {
         let metadata = self.file.metadata().ok()?;
         let device = match self.kind {
@@ -266,7 +265,7 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> D
     move |source| DeviceError::Io { operation, path: path.into(), source }
 }
 
-/// Syncs the folder that contains `path`, so that the name of a newly created file survives a crash.
+/// Syncs the directory that contains `path`, so that a newly created file's name survives a crash.
 fn sync_folder_of(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => File::open(folder)?.sync_all(),
@@ -319,7 +318,7 @@ fn open_with_flags(path: &Path, kind: FileKind, flags: libc::c_int) -> io::Resul
 }
 
 /// Calls `attempt` again while it fails with `EBUSY`, for up to [`DEVICE_BUSY_MS_MAX`], and returns the last result. A
-/// process that has just ended may still hold the file or device for a moment.
+/// process that has just exited may still hold the file or device for a moment.
 fn retry_while_busy<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..DEVICE_BUSY_RETRIES_MAX {
         match attempt() {

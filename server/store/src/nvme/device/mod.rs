@@ -1,7 +1,7 @@
-//! Devices that hold the records of a slab. The simulation has its own implementation.
+//! Devices that hold a slab's records. The simulation has its own implementation.
 //!
-//! The device owns the memory of a transfer and returns it with the completion. So dropping the future that
-//! waits for a transfer never frees memory that the kernel still uses.
+//! The device owns a transfer's memory and returns it with the completion. Dropping the future that waits for a transfer
+//! therefore never frees memory that the kernel still uses.
 
 mod file;
 pub(crate) mod request;
@@ -42,8 +42,8 @@ pub(crate) struct FileSystemSpace {
 
 /// A device that holds records.
 ///
-/// Requests complete in any order. Callers limit the number of requests in flight. An error is final: the
-/// device has retried what can be retried, and the contents of the range are unknown (INV-EIO).
+/// Requests complete in any order. Callers limit their in-flight requests. An error is final: the device has retried what can
+/// be retried, and the range's contents are unknown (INV-EIO).
 pub(crate) trait Device: Send + Sync {
     /// Current length of the device.
     fn len_bytes(&self) -> u64;
@@ -56,14 +56,14 @@ pub(crate) trait Device: Send + Sync {
     /// must not be a tokio thread.
     fn allocate(&self, len_bytes: u64) -> io::Result<()>;
 
-    /// Queues a request. It ends exactly once, through its callback or completion: on a thread of the device,
-    /// or on the caller's thread if the device is stopped.
+    /// Queues a request. It completes exactly once, through its callback or completion: on a device thread, or on the
+    /// caller's thread if the device is stopped.
     fn submit(&self, request: Request);
 
     /// Notifies the device that a record which was valid has failed its checksum.
     fn record_damage(&self) {}
 
-    /// Refuses new requests and waits until all accepted requests have ended. Repeated calls also wait until then. Must
+    /// Refuses new requests and waits until all accepted requests have completed. Repeated calls also wait until then. Must
     /// not be called from a completion.
     fn stop(&self);
 }

@@ -1,4 +1,4 @@
-//! Requests to a device, and their completions.
+//! Device requests and their completions.
 
 use std::io;
 use std::pin::Pin;
@@ -16,17 +16,15 @@ use crate::arena::{HostBlock, SlotMut};
 pub(crate) enum Request {
     /// Fills the whole record of `slot`.
     ///
-    /// Fails with `TimedOut` if it could not start by `deadline`, and with `UnexpectedEof` if the device ends
-    /// before the record does. Of the waiting reads, the most urgent starts first, and among those the one
-    /// with the earliest deadline.
+    /// Fails with `TimedOut` if it could not start by `deadline`, and with `UnexpectedEof` if the device ends before the
+    /// record does. Waiting reads start by urgency, then by earliest deadline.
     Read { offset: u64, slot: SlotMut, urgency: Urgency, deadline: Instant, done: ReadCompletion },
-    /// Writes the whole record of `block` and ends when it is durable. Writes that end close together share a
-    /// sync.
+    /// Writes the whole record of `block` and completes when it is durable. Writes that finish close together share a sync.
     Write { offset: u64, block: Arc<HostBlock>, done: CompletionCallback },
 }
 
 impl Request {
-    /// Ends a request with `error` without performing it. Its waiter is notified on the calling thread.
+    /// Fails a request with `error` without performing it. Its waiter is notified on the calling thread.
     pub(crate) fn refuse(self, error: io::Error) {
         match self {
             Self::Read { done, .. } => done.end(Err(error)),
@@ -35,10 +33,10 @@ impl Request {
     }
 }
 
-/// Called once, when a write has ended.
+/// Called once, when a write completes.
 pub(crate) type CompletionCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// The device's end of a read.
+/// The device side of a read.
 pub(crate) struct ReadCompletion {
     sender: oneshot::Sender<io::Result<SlotMut>>,
     observer: Option<ReadObserver>,
@@ -47,8 +45,8 @@ pub(crate) struct ReadCompletion {
 /// Called with the result of a read. It returns the result that the waiter receives.
 type ReadObserver = Box<dyn FnOnce(io::Result<SlotMut>) -> io::Result<SlotMut> + Send>;
 
-/// The waiter's end of a read: a future of the filled slot, or of an error. Dropping it abandons the read,
-/// which is then not started, or completes without a result.
+/// The waiter side of a read: a future that yields the filled slot or an error. Dropping it abandons the read, which then
+/// either never starts or completes without a result.
 pub(crate) struct ReadFuture(oneshot::Receiver<io::Result<SlotMut>>);
 
 impl ReadCompletion {
@@ -57,8 +55,8 @@ impl ReadCompletion {
         (Self { sender, observer: None }, ReadFuture(receiver))
     }
 
-    /// Adds a function that is called when the read ends, before the waiter is notified. A drive measures its reads with
-    /// it.
+    /// Adds a function that is called when the read completes, before the waiter is notified. A drive uses it to measure
+    /// reads.
     pub(crate) fn observed(self, observer: ReadObserver) -> Self {
         Self { sender: self.sender, observer: Some(observer) }
     }
@@ -81,7 +79,7 @@ impl ReadCompletion {
 
 #[cfg(test)]
 impl ReadFuture {
-    /// Blocks the calling thread until the read has ended.
+    /// Blocks the calling thread until the read completes.
     pub(crate) fn wait(self) -> io::Result<SlotMut> {
         self.0.blocking_recv().map_err(|_| stopped())?
     }
@@ -93,7 +91,7 @@ impl Future for ReadFuture {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match ready!(Pin::new(&mut self.0).poll(context)) {
             Ok(result) => Poll::Ready(result),
-            // A device that drops the request without an answer was stopped.
+            // A device that drops the request without a result was stopped.
             Err(_) => Poll::Ready(Err(stopped())),
         }
     }

@@ -108,7 +108,7 @@ impl Device for RingDevice {
     fn stop(&self) {
         self.shared.inbox.lock().stopping = true;
 
-        // The handle stays locked until the thread has ended, so that concurrent calls wait too.
+        // The handle stays locked until the thread has exited, so that concurrent calls wait too.
         let mut thread_handle = self.thread.lock();
         if let Some(thread) = thread_handle.take() {
             self.shared.waker.wake();
@@ -122,7 +122,7 @@ impl Device for RingDevice {
     }
 }
 
-/// Ends the process if the thread panics: unwinding would free memory that the kernel still uses.
+/// Aborts the process if the thread panics: unwinding would free memory that the kernel still uses.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {
@@ -133,7 +133,7 @@ impl Drop for AbortOnPanic {
     }
 }
 
-/// The state of the thread. Fields drop in order: the ring before the memory that it may use.
+/// The driver thread's state. Fields drop in order: the ring before the memory that it may use.
 struct RingDriver {
     uring: Uring,
     transfers: TransferTable,
@@ -148,7 +148,7 @@ impl RingDriver {
         Ok(Self { uring, transfers: TransferTable::new(RING_IN_FLIGHT_MAX), shared })
     }
 
-    /// Performs transfers until the device stops and all of them have ended, or until the ring fails.
+    /// Performs transfers until the device stops and all transfers have completed, or until the ring fails.
     fn run(mut self) {
         let _guard = AbortOnPanic;
         loop {

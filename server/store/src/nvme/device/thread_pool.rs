@@ -89,7 +89,7 @@ impl Device for ThreadPoolDevice {
         self.shared.state.lock().stopping = true;
         self.shared.changed.notify_all();
 
-        // The handles stay locked until the threads have ended, so that concurrent calls wait too.
+        // The handles stay locked until the threads have exited, so that concurrent calls wait too.
         let mut thread_handles = self.threads.lock();
         for thread in thread_handles.drain(..) {
             if thread.join().is_err() {
@@ -103,13 +103,13 @@ impl Device for ThreadPoolDevice {
 }
 
 impl ThreadPoolShared {
-    /// Performs transfers on the calling thread, until the device stops and all transfers have ended. The state is
+    /// Performs transfers on the calling thread, until the device stops and all transfers have completed. The state is
     /// unlocked during system calls and while waiters are notified.
     fn serve(&self) {
         let mut state = self.state.lock();
         loop {
             let submission = state.transfers.next(Instant::now());
-            // The ended transfers are reads that have missed their deadline, and those that this thread has performed.
+            // The completed transfers are reads that have missed their deadline, and those that this thread has performed.
             let mut completed = Vec::new();
             while let Some(transfer) = state.transfers.pop_completed() {
                 completed.push(transfer);
@@ -132,7 +132,7 @@ impl ThreadPoolShared {
                 notify_waiters(completed);
                 state = self.state.lock();
             } else if state.stopping && state.transfers.is_idle() {
-                // The other threads may be waiting for the last transfer to end.
+                // The other threads may be waiting for the last transfer to complete.
                 self.changed.notify_all();
                 return;
             } else {
@@ -141,7 +141,7 @@ impl ThreadPoolShared {
         }
     }
 
-    /// Makes the system call of a submission, and returns the number of transferred bytes.
+    /// Makes the system call for a submission and returns the bytes transferred.
     fn perform(&self, submission: &Submission, memory: Option<&mut TransferMemory>) -> io::Result<usize> {
         let file = self.slab.file();
         match (&submission.operation, memory) {

@@ -1,4 +1,4 @@
-//! One transfer: its request, its progress, and the completion of its waiter.
+//! One transfer: its request, its progress, and its waiter's completion.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::arena::{HostBlock, Slot, SlotMut};
 /// short count.
 const TRANSFER_SUBMISSIONS_MAX: u32 = 64;
 
-/// The memory that a transfer owns until it ends.
+/// The memory that a transfer owns until it completes.
 pub(crate) enum TransferMemory {
     /// A slot of the arena that a read fills.
     Slot(SlotMut),
@@ -29,11 +29,11 @@ pub(super) enum TransferKind {
         deadline: Instant,
     },
     Write,
-    /// Makes the writes durable that had ended when it began. Only the table creates it.
+    /// Persists the writes that had completed when the sync started. Only the transfer table creates a sync.
     Sync,
 }
 
-/// The receiver of the result of a transfer.
+/// The receiver of a transfer's result.
 enum Waiter {
     Read(ReadCompletion),
     Callback(CompletionCallback),
@@ -47,7 +47,7 @@ pub(super) enum TransferStep {
     Completed(io::Result<()>),
 }
 
-/// A request or a sync, from its arrival until it ends. Offsets and lengths are in bytes.
+/// A request or a sync, from arrival to completion. Offsets and lengths are in bytes.
 pub(super) struct Transfer {
     kind: TransferKind,
     offset: u64,
@@ -62,7 +62,7 @@ pub(super) struct Transfer {
     waiter: Waiter,
 }
 
-/// A transfer that has ended. Its waiter has to be notified without any lock held.
+/// A completed transfer. Its waiter must be notified without any lock held.
 pub(crate) struct CompletedTransfer {
     memory: Option<TransferMemory>,
     waiter: Waiter,
@@ -129,16 +129,16 @@ impl Transfer {
         self.submissions += 1;
     }
 
-    /// Marks a write in flight so that it fails even if the device reports success. The caller has seen a sync fail,
-    /// which may have lost a part of the write. Other kinds of transfers are not affected.
+    /// Marks an in-flight write so that it fails even if the device reports success. The caller has seen a sync fail, which
+    /// may have lost a part of the write. Other transfer kinds are not affected.
     pub(super) fn fail_on_completion(&mut self) {
         if self.kind == TransferKind::Write {
             self.must_fail = true;
         }
     }
 
-    /// Applies the result of one submission, a number of bytes or an error, and returns whether the transfer has ended or
-    /// its rest must be submitted again. A transfer fails once it has used [`TRANSFER_SUBMISSIONS_MAX`] submissions.
+    /// Applies one submission's result (a byte count or an error) and returns whether the transfer is complete or its
+    /// remainder must be resubmitted. A transfer fails once it has used [`TRANSFER_SUBMISSIONS_MAX`] submissions.
     pub(super) fn record_result(&mut self, result: io::Result<usize>) -> TransferStep {
         let step = match result {
             Ok(transferred_bytes) => self.record_success(transferred_bytes as u64),
@@ -178,8 +178,8 @@ impl Transfer {
             return TransferStep::Completed(Ok(()));
         }
 
-        // Direct I/O can continue only at the start of a sector. A transfer of less than a sector means that
-        // the device ends there.
+        // Direct I/O can continue only at a sector boundary. A transfer shorter than a sector means that the device ends
+        // there.
         let whole_sectors_bytes = total_bytes - total_bytes % SECTOR_BYTES as u64;
         if whole_sectors_bytes == self.progress {
             let error_kind = match self.kind {
@@ -192,13 +192,12 @@ impl Transfer {
         TransferStep::Resubmit
     }
 
-    /// Ends the transfer with `result`. Its waiter learns of that only when the caller calls
-    /// [`CompletedTransfer::notify`].
+    /// Completes the transfer with `result`. Its waiter is notified only when the caller calls [`CompletedTransfer::notify`].
     pub(super) fn end(self, result: io::Result<()>) -> CompletedTransfer {
         CompletedTransfer { memory: self.memory, waiter: self.waiter, result }
     }
 
-    /// Ends a transfer without freeing its memory, which the kernel may still use.
+    /// Fails a transfer without freeing its memory, which the kernel may still use.
     pub(super) fn end_without_memory(mut self, error: io::Error) -> CompletedTransfer {
         std::mem::forget(self.memory.take());
         self.end(Err(error))
@@ -226,7 +225,7 @@ impl Transfer {
         if self.is_first_write() { self.len as usize - SECTOR_BYTES } else { self.progress as usize }
     }
 
-    /// Moves the waiter to a new transfer that can end at once, while this transfer continues.
+    /// Moves the waiter to a new transfer that can complete immediately, while this transfer continues.
     pub(super) fn end_early(&mut self) -> Self {
         let waiter = std::mem::replace(&mut self.waiter, Waiter::Absent);
         Self { memory: None, waiter, ..*self }

@@ -1,4 +1,4 @@
-//! Transfers that wait to start, in their order. Does no I/O: time is a parameter.
+//! The ordered queue of transfers waiting to start. Does no I/O: time is a parameter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;

@@ -1,12 +1,11 @@
-//! The state of all transfers of a device: when each one starts, and how it ends. All drivers share this
-//! table.
+//! A device's transfer table: when each transfer starts and how it completes. All drivers share this table.
 //!
-//! It is a state machine without I/O, threads or a clock. A driver adds requests with `push`, takes
-//! submissions with `next`, performs them, and reports each result with `complete`. Then it notifies the
-//! waiters from `pop_completed`, without any lock held. Results depend only on the order of these calls.
+//! The table is a state machine without I/O, threads or a clock. A driver adds requests with `push`, takes submissions with
+//! `next`, performs them, and reports each result with `complete`. Then it notifies the waiters from `pop_completed`, without
+//! any lock held. Results depend only on the order of these calls.
 //!
-//! *Invariants*: each request ends exactly once. The table owns the memory of a transfer from submission to
-//! completion, even if the waiter has abandoned it.
+//! *Invariants*: each request completes exactly once. The table owns a transfer's memory from submission to completion, even
+//! if the waiter has abandoned it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,12 +19,12 @@ use super::sync_group::SyncGroup;
 use super::transfer::{CompletedTransfer, Transfer, TransferKind, TransferMemory, TransferStep};
 use super::transfer_queue::TransferQueue;
 
-/// Smallest capacity of the transfer table at which no kind of transfer starves.
+/// Minimum transfer table capacity at which no transfer kind starves.
 pub(crate) const TRANSFERS_MIN: usize = 8;
 /// Minimum number of transfers that reads leave to the others: a sync and three writes.
 const OTHERS_RESERVED_MIN: usize = 4;
 
-/// Index of a transfer in the table; reused when the transfer has ended.
+/// A transfer's index in the table, reused after the transfer completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TransferId(pub(crate) u32);
 
@@ -56,7 +55,7 @@ pub(crate) struct RecordSpan {
     pub(crate) len: usize,
 }
 
-/// The transfers of one device that wait, are in flight, or have ended.
+/// A device's queued, in-flight and completed transfers.
 pub(crate) struct TransferTable {
     queue: TransferQueue,
     /// The transfers in flight, by their ids.
@@ -69,11 +68,11 @@ pub(crate) struct TransferTable {
     /// Writes and syncs together.
     others: TransferQuota,
     writes_in_flight: usize,
-    /// Writes that have ended and are not durable yet.
+    /// Writes that have completed but are not durable yet.
     sync_group: SyncGroup,
 }
 
-/// The number of transfers of a kind in flight, and its maximum.
+/// The in-flight count and limit for one transfer kind.
 struct TransferQuota {
     in_flight: usize,
     max: usize,
@@ -86,9 +85,8 @@ impl TransferQuota {
 }
 
 impl TransferTable {
-    /// A table for at most `capacity` transfers in flight. A quarter of them is reserved for reads, so that a
-    /// burst of puts does not delay gets. An eighth is reserved for the others, so that puts continue during
-    /// any number of gets.
+    /// Creates a table for at most `capacity` in-flight transfers. A quarter is reserved for reads, so that a put burst does
+    /// not delay gets. An eighth is reserved for other transfers, so that puts make progress under any number of gets.
     pub(crate) fn new(capacity: usize) -> Self {
         assert!(capacity >= TRANSFERS_MIN, "every kind of transfer needs capacity");
         let id_count = u32::try_from(capacity).expect("the capacity is small");
@@ -153,8 +151,8 @@ impl TransferTable {
         }
     }
 
-    /// Ends the writes that a sync covered. If the sync failed, the writes in flight fail too, because the
-    /// device may have lost a part of them.
+    /// Completes the writes that a sync covered. If the sync failed, the writes in flight fail too, because the device may
+    /// have lost a part of them.
     fn end_sync(&mut self, result: &io::Result<()>) {
         self.completed.extend(self.sync_group.end_sync(result));
         if result.is_err() {
@@ -164,14 +162,13 @@ impl TransferTable {
         }
     }
 
-    /// The next ended transfer whose waiter has to be notified.
+    /// The next completed transfer whose waiter has to be notified.
     pub(crate) fn pop_completed(&mut self) -> Option<CompletedTransfer> {
         self.completed.pop_front()
     }
 
-    /// Takes the memory of a transfer out of the table, so that a driver can use it in a blocking call without the
-    /// table's lock. Returns `None` for a sync. The driver must call [`TransferTable::return_memory`] before
-    /// it reports the result.
+    /// Takes a transfer's memory out of the table, so that a driver can use it in a blocking call without the table's lock.
+    /// Returns `None` for a sync. The driver must call [`TransferTable::return_memory`] before it reports the result.
     pub(crate) fn take_memory(&mut self, id: TransferId) -> Option<TransferMemory> {
         let transfer = self.table[id.0 as usize].as_mut()?;
         transfer.memory_mut().take()
@@ -192,8 +189,8 @@ impl TransferTable {
         self.in_flight() == 0 && self.queue.is_empty() && self.sync_group.is_empty()
     }
 
-    /// Ends all transfers after the driver failed. The kernel may still use the memory in flight, so that
-    /// memory is never freed.
+    /// Fails all transfers after the driver failed. The kernel may still use the memory in flight, so that memory is never
+    /// freed.
     pub(crate) fn abandon(&mut self) {
         self.resubmissions.clear();
         self.completed.extend(self.sync_group.abandon());
@@ -239,8 +236,8 @@ impl TransferTable {
         Some(other)
     }
 
-    /// Takes the next transfer that is not a read, and records that it has begun. A due sync goes first,
-    /// and then a write. Only one sync runs at a time, which leaves capacity for the writes.
+    /// Takes the next transfer that is not a read, and records that it has started. A due sync goes first, and then a write.
+    /// Only one sync runs at a time, which leaves capacity for the writes.
     fn pop_other(&mut self) -> Option<Transfer> {
         if self.sync_group.is_sync_due(self.writes_in_flight) {
             self.sync_group.begin_sync();
@@ -263,7 +260,7 @@ impl TransferTable {
         Submission { id, operation }
     }
 
-    /// Takes a transfer out of the table, and releases its id and its share of the quotas.
+    /// Removes a transfer from the table and releases its id and quota share.
     fn remove(&mut self, id: TransferId) -> Transfer {
         let transfer = self.table[id.0 as usize].take().expect("the transfer is in the table");
         self.free_ids.push(id);
@@ -293,8 +290,8 @@ fn remaining_span(transfer: &Transfer) -> RecordSpan {
     }
 }
 
-/// The mistake of the planted bug `FooterBeforePayload`: treats a write as ended after its first submission, which has
-/// written only the footer.
+/// Implements the planted bug `FooterBeforePayload`: treats a write as complete after its first submission, which has written
+/// only the footer.
 fn end_after_footer(transfer: &mut Transfer, sync_group: &mut SyncGroup) {
     if transfer.is_first_write() {
         sync_group.add(transfer.end_early());

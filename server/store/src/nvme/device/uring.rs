@@ -1,4 +1,4 @@
-//! The io_uring of one device: its setup, the submissions to the kernel, and their completions.
+//! A device's io_uring: setup, submissions to the kernel, and completions.
 #![allow(unsafe_code)] // The kernel is given addresses; the owner of the ring keeps what they point to.
 
 use std::io;
@@ -33,7 +33,7 @@ struct WakePoll {
     multishot: bool,
 }
 
-/// Wakes the thread of a device out of [`Uring::wait`].
+/// Wakes a device thread from [`Uring::wait`].
 pub(super) struct RingWaker(OwnedFd);
 
 impl Uring {
@@ -42,10 +42,9 @@ impl Uring {
     /// # Errors
     /// The kernel refuses a ring.
     pub(super) fn new(slab: &SlabFile) -> io::Result<Self> {
-        // No submission thread (SQPOLL): it was slower at every depth and used 3.5 to 36 times the CPU time.
-        // No polled completions (IOPOLL): long transfers would need a second ring, and no gain was measured.
-        // No fixed buffers: for blocks of MiBs they save 3 to 5 ms of CPU time per GB,
-        // and Linux 6.1 registers them in quadratic time.
+        // No submission thread (SQPOLL): it was slower at every depth and used 3.5 to 36 times the CPU time. No polled
+        // completions (IOPOLL): long transfers would need a second ring, and no gain was measured. No fixed buffers: for
+        // MiB-sized blocks they save 3 to 5 ms of CPU time per GB, and Linux 6.1 registers them in quadratic time.
         let tuned_ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -86,7 +85,7 @@ impl Uring {
         unsafe { self.push_entry(&entry) };
     }
 
-    /// Queues a poll of the wake-up eventfd unless one is active, so that a [`RingWaker`] can end the next
+    /// Queues a poll on the wake-up eventfd unless one is active, so that a [`RingWaker`] can interrupt the next
     /// [`Uring::wait`]. Wake-ups from before this call may be discarded, so the caller must check for new requests
     /// afterwards.
     pub(super) fn arm_wake(&mut self) {
@@ -95,7 +94,7 @@ impl Uring {
         }
         self.wake.armed = true;
 
-        // Earlier wake-ups would complete the poll at once.
+        // Earlier wake-ups would complete the poll immediately.
         let _ = rustix::io::read(&self.wake.eventfd, &mut [0; 8]);
         let fd = Fd(self.wake.eventfd.as_raw_fd());
         let poll = opcode::PollAdd::new(fd, libc::POLLIN as u32).multi(self.wake.multishot).build();
@@ -113,8 +112,8 @@ impl Uring {
         self.submit_and_wait(1)
     }
 
-    /// Calls `complete` with the id and the result of each transfer that the kernel has completed. Completions of the
-    /// wake-up poll are handled here and not passed on.
+    /// Calls `complete` with the id and result of each transfer that the kernel has completed. Wake-up poll completions are
+    /// handled here and not passed on.
     pub(super) fn reap(&mut self, mut complete: impl FnMut(TransferId, io::Result<usize>)) {
         for completion in self.ring.completion() {
             let tag = completion.user_data();

@@ -1,8 +1,8 @@
-//! The migration of an index from format 4 (INV-UPGRADE). It rewrites the entries of the blocks, and no slab.
+//! Index migration from format 4 (INV-UPGRADE). It rewrites the block entries and leaves the slabs unchanged.
 //!
-//! An entry of format 4 is a prefix of a [`BlockEntry`] value. It ends after the last use (45 bytes), after `sector_high`
-//! (36 bytes), or before a `sector_high` of zero (35 bytes). The length therefore shows whether an entry is converted, and
-//! an interrupted migration continues with the others.
+//! A format 4 entry is a prefix of a [`BlockEntry`] value. It ends after the last use (45 bytes), after `sector_high` (36
+//! bytes), or before a zero `sector_high` (35 bytes). The length therefore shows whether an entry is converted, and an
+//! interrupted migration resumes with the remaining entries.
 
 use std::time::SystemTime;
 
@@ -12,7 +12,7 @@ use crate::eviction::QueueKind;
 use crate::nvme::format::BlockEntry;
 use crate::sync::Clock;
 
-/// Number of entries in one write. It bounds the memory of the migration, whatever the size of the index.
+/// Entries per write batch. This bounds the migration's memory use regardless of index size.
 const BATCH_ENTRIES: usize = 16_384;
 /// The queue of blocks that had been used only once. Format 5 has no such queue.
 const PROBATION_QUEUE: u8 = 1;
@@ -22,8 +22,8 @@ const UNKNOWN_CREATION_US: u64 = 0;
 /// The time of commit 9699235a, which introduced purge epochs, in seconds since 1970.
 const FIRST_TIMED_EPOCH: u64 = 1_798_952_360;
 
-/// Converts the entries in `blocks` that have format 4, and returns their number. `next_generation` is the first unused
-/// generation of the store. `after_batch` is called after each write, with the number of entries so far.
+/// Converts the format 4 entries in `blocks` and returns their count. `next_generation` is the store's first unused
+/// generation. `after_batch` is called after each write, with the entry count so far.
 ///
 /// The writes are not synced. They become durable with the caller's next synced write.
 pub(super) fn convert_entries(
@@ -74,8 +74,8 @@ fn convert_entry(key: &[u8], value: &[u8], next_generation: u64) -> Option<Block
     Some(entry)
 }
 
-/// Whether one of the last builds with format 4, which already had epochs, can have issued this one. A purge finds their
-/// keys only by the marker. An epoch is 1, or the time of a purge in seconds.
+/// Whether `epoch` could have been issued by the last format 4 builds, which already had epochs. A purge finds their keys
+/// only by the marker. An epoch is either 1 or a purge time in seconds.
 fn is_possible_epoch(epoch: u32) -> bool {
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     epoch == 1 || (FIRST_TIMED_EPOCH..=now_s).contains(&epoch.into())

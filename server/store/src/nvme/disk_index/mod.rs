@@ -1,5 +1,5 @@
-//! The index on disk, as the store uses it: a set of entries that changes in atomic batches. Every batch is
-//! durable when its commit returns. The store uses RocksDB, the simulation replaces it.
+//! The store's interface to the on-disk index: a set of entries that changes in atomic batches. A batch is durable when its
+//! commit returns. The store uses RocksDB, and the simulation substitutes its own implementation.
 
 mod format_4;
 mod rocks_db;

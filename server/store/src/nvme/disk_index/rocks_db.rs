@@ -1,4 +1,4 @@
-//! The index in RocksDB: the blocks in the slabs, the extents, and the next generations.
+//! The RocksDB index: the blocks in the slabs, the extents, and the next generations.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata, Sav
 use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
-/// The format of folder, index and records that this build writes.
+/// The directory, index and record format that this build writes.
 const FORMAT: u32 = 5;
 /// The earliest released format, which this build migrates.
 const FORMAT_MIN: u32 = 4;
@@ -96,7 +96,7 @@ impl RocksDiskIndex {
     /// missing or cannot be read passes, because [`Self::open`] distinguishes these cases.
     pub(crate) fn check_format(dir: &Path) -> Result<(), OpenError> {
         refuse_earlier_folder(dir)?;
-        // Even a read-only open creates a missing folder.
+        // Even a read-only open creates a missing directory.
         if !Self::exists(dir) {
             return Ok(());
         }
@@ -176,7 +176,7 @@ impl RocksDiskIndex {
         Ok(())
     }
 
-    /// Returns the folder of the index in `dir`.
+    /// Returns the index directory in `dir`.
     pub(crate) fn path_in(dir: &Path) -> PathBuf {
         dir.join(INDEX_FOLDER)
     }

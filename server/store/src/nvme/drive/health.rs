@@ -1,7 +1,8 @@
-//! Decides from its transfers whether a drive has failed. Pure: the caller takes one sample per second.
+//! Drive failure detection from transfer statistics. The logic is pure: the caller takes one sample per second.
 //!
-//! A prompt is striped over all drives, so one bad drive ruins almost every prefix. A drive is compared with the others,
-//! and stays in service if none is better: the cause is then elsewhere, and the store would only lose blocks.
+//! A prompt is striped across all drives, so one bad drive breaks almost every prefix. A drive is compared with the others
+//! and stays in service if none is better. In that case the cause is elsewhere, and removing the drive would only lose
+//! blocks.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use std::time::Duration;
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A sample counts as busy if the drive had transfers in flight for more than half of the interval.
 const BUSY_TIME_THRESHOLD: Duration = SAMPLE_INTERVAL.checked_div(2).expect("the divisor is not zero");
-/// Number of seconds that are compared. The garbage collection of an SSD stalls it for less.
+/// Comparison window length in seconds. SSD garbage collection stalls are shorter than this.
 const WINDOW_SAMPLES: usize = 15;
-/// Busy seconds from which the speed of a drive is compared with that of the others: most of the window.
+/// Minimum busy seconds before a drive's speed is compared with the other drives: most of the window.
 const BUSY_SAMPLES_MIN: usize = WINDOW_SAMPLES * 2 / 3;
 /// Seconds with errors that fail a drive. A bad sector causes only one such second, because its extent leaves service.
 const ERROR_SAMPLES_MAX: usize = 3;
@@ -21,7 +22,7 @@ const ERRORS_MAX: u64 = 128;
 /// A drive fails if it is busy most of the time, and another one is this many times as fast.
 const SLOWDOWN_MAX: f64 = 20.0;
 
-/// Sums of the transfers of one drive.
+/// One drive's cumulative transfer counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DriveActivity {
     /// Time with at least one transfer in flight.
@@ -35,7 +36,7 @@ pub(crate) struct DriveActivity {
 /// The recent samples of one drive.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DriveHealth {
-    /// The sums at the end of each second of the window, and those at its start.
+    /// The counters at the window start and after each second in the window.
     samples: VecDeque<DriveActivity>,
 }
 
@@ -48,9 +49,9 @@ impl DriveHealth {
         self.samples.push_back(sample);
     }
 
-    /// Returns why the drive should leave service, or `None` if it should stay. A drive fails if it has many errors,
-    /// hangs, or is far slower than the `others`. It always stays if none of the others is free of errors, because the
-    /// cause is then probably elsewhere.
+    /// Returns why the drive should leave service, or `None` if it should stay. A drive fails if it has many errors, hangs,
+    /// or is far slower than the `others`. It always stays if no other drive is error-free, because the cause is then
+    /// probably elsewhere.
     pub(crate) fn fault<'a>(&self, others: impl Iterator<Item = &'a Self>) -> Option<String> {
         let healthy_others: Vec<&Self> = others.filter(|other| other.is_observed_without_errors()).collect();
         if healthy_others.is_empty() {
@@ -96,8 +97,8 @@ impl DriveHealth {
         self.busy_samples() == 0 || self.rate() > 0.0
     }
 
-    /// The number of intervals in which the drive was busy. Samples are counted instead of time, so that a pause of the
-    /// whole process counts once.
+    /// The number of intervals in which the drive was busy. Samples are counted instead of time, so that a process-wide pause
+    /// counts once.
     fn busy_samples(&self) -> usize {
         self.count_samples(|before, after| after.busy - before.busy > BUSY_TIME_THRESHOLD)
     }
@@ -108,8 +109,8 @@ impl DriveHealth {
         intervals.filter(|(before, after)| condition(before, after)).count()
     }
 
-    /// Returns the speed of the drive within the window, in bytes per second of busy time. Each transfer counts with a
-    /// fixed number of extra bytes for its overhead.
+    /// Returns the drive's throughput in the window, in bytes per second of busy time. Each transfer is charged a fixed extra
+    /// byte count for its overhead.
     fn rate(&self) -> f64 {
         let activity = self.window_activity();
         // The lower bound avoids a division by zero for an idle drive.
@@ -129,8 +130,8 @@ impl DriveHealth {
     }
 }
 
-/// Returns the median speed of those `drives` that have completed transfers, or `None` if none has. Of two middle values,
-/// the lower one is taken.
+/// Returns the median throughput of the `drives` that have completed transfers, or `None` if none has. With two middle
+/// values, returns the lower one.
 fn median_rate(drives: &[&DriveHealth]) -> Option<f64> {
     let mut rates: Vec<f64> = drives.iter().map(|drive| drive.rate()).filter(|rate| *rate > 0.0).collect();
     if rates.is_empty() {

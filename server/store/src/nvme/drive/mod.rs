@@ -1,7 +1,7 @@
 //! A configured slab, whose file or device can fail and be replaced while the store runs.
 //!
-//! A [`Drive`] passes requests to the driver of its current file and measures them. `health` decides from these
-//! measurements whether the drive has failed, and `store/recovery/monitor.rs` acts on that.
+//! A [`Drive`] passes requests to its current file's driver and measures them. `health` decides from these measurements
+//! whether the drive has failed, and `store/recovery/monitor.rs` acts on that decision.
 
 pub(crate) mod health;
 
@@ -39,7 +39,7 @@ pub(crate) struct OpenSlab {
     pub(crate) device: Arc<dyn Device>,
 }
 
-/// The device of one slab. While it is out of service, it refuses all requests as interrupted.
+/// One slab's device. While it is out of service, it refuses all requests as interrupted.
 pub(crate) struct Drive {
     pub(crate) path: Arc<Path>,
     is_remote: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Drive {
     pub(crate) tolerated_fault: Mutex<Option<String>>,
 }
 
-/// The requests of a drive that are in flight, and the measurements of all its requests.
+/// A drive's in-flight requests, and measurements for all its requests.
 #[derive(Default)]
 struct DriveTransfers {
     /// The number of the latest request.
@@ -64,7 +64,7 @@ struct DriveTransfers {
     progress_at: Option<Instant>,
 }
 
-/// A request in flight, whose end has to be recorded.
+/// An in-flight request whose completion must be recorded.
 struct TrackedRequest {
     transfers: Arc<Mutex<DriveTransfers>>,
     number: u64,
@@ -75,7 +75,7 @@ struct TrackedRequest {
 }
 
 impl Drive {
-    /// Creates a drive. It starts out of service if `slab` is the cause of a fault.
+    /// Creates a drive. It starts out of service if `slab` holds a fault cause.
     pub(crate) fn new(path: PathBuf, is_remote: bool, slab: Result<OpenSlab, String>) -> Self {
         Self {
             path: path.into(),
@@ -122,9 +122,9 @@ impl Drive {
         transfers.activity
     }
 
-    /// Puts the drive into service with a new slab, or takes it out of service if `slab` is the cause of a fault. Writes
-    /// in flight on the previous slab fail at once. Returns when the previous driver has stopped, after
-    /// which no late write can reach the drive.
+    /// Puts the drive into service with a new slab, or takes it out of service if `slab` holds a fault cause. In-flight
+    /// writes on the previous slab fail immediately. Returns when the previous driver has stopped, after which no late write
+    /// can reach the drive.
     pub(crate) fn replace(&self, slab: Result<OpenSlab, String>) {
         let previous = std::mem::replace(&mut *self.slab.lock(), slab);
         let Ok(previous) = previous else { return };
@@ -138,8 +138,8 @@ impl Drive {
         previous.device.stop();
     }
 
-    /// Records the start of a request. `done` is the callback of a write, and `None` for a read. The drive
-    /// keeps the callback, so that [`Drive::replace`] can fail the request early.
+    /// Records that a request has started. `done` is the callback for a write, and `None` for a read. The drive keeps the
+    /// callback, so that [`Drive::replace`] can fail the request early.
     fn begin(&self, file: Arc<SlabFile>, bytes: u64, done: Option<CompletionCallback>) -> TrackedRequest {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
@@ -159,7 +159,7 @@ impl Drive {
         }
     }
 
-    /// Records the start of a write. Returns a callback that records its end and then calls `done`.
+    /// Records that a write has started. Returns a callback that records its completion and then calls `done`.
     fn track(&self, file: Arc<SlabFile>, bytes: u64, done: CompletionCallback) -> CompletionCallback {
         let tracked = self.begin(file, bytes, Some(done));
         Box::new(move |result| {
@@ -172,9 +172,9 @@ impl Drive {
 }
 
 impl TrackedRequest {
-    /// Replaces the error of a transfer by [`interruption`] if the whole slab is interrupted. The outage of a file server
-    /// would otherwise fail every extent that is used before the monitor notices it. A file server that starts may also
-    /// answer the probe before it can read.
+    /// Replaces a transfer error with [`interruption`] if the whole slab is interrupted. Otherwise a file server outage would
+    /// fail every extent that is used before the monitor detects the outage. A file server that is starting up may also
+    /// respond to the probe before it can serve reads.
     fn classify(&self, error: io::Error) -> io::Error {
         let is_from_system = error.raw_os_error().is_some() && is_fault_of_drive(&error);
         let is_interrupted =
@@ -182,14 +182,14 @@ impl TrackedRequest {
         if is_interrupted { interruption() } else { error }
     }
 
-    /// Records the end of the request in the drive's measurements, and returns the callback that the caller must run.
-    /// Returns `None` for a read, because the drive keeps only the callbacks of writes. Also returns `None`
-    /// for a request that [`Drive::replace`] has already failed.
+    /// Records the request's completion in the drive's measurements, and returns the callback that the caller must run.
+    /// Returns `None` for a read, because the drive keeps only write callbacks. Also returns `None` for a request that
+    /// [`Drive::replace`] has already failed.
     fn end(self, error: Option<&io::Error>) -> Option<CompletionCallback> {
         let mut transfers = self.transfers.lock();
         transfers.count_time();
 
-        // A request to a slab that was replaced is no longer listed, and does not count for the present slab.
+        // A request to a slab that was replaced is no longer listed, and does not count for the current slab.
         let callback_if_kept = transfers.in_flight.remove(&self.number)?;
         if let Some(error) = error {
             if is_fault_of_drive(error) {
@@ -205,7 +205,7 @@ impl TrackedRequest {
 
 impl DriveTransfers {
     /// Adds the time since the previous call to the busy time, if reads or writes were in flight. Called before a request
-    /// starts or ends.
+    /// starts or completes.
     fn count_time(&mut self) {
         let now = Instant::now();
         let was_busy = !self.in_flight.is_empty();

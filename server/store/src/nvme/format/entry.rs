@@ -1,4 +1,4 @@
-//! Keys and values of the index, byte by byte. Numbers are little-endian in values and big-endian in keys.
+//! The byte layout of index keys and values. Numbers are little-endian in values and big-endian in keys.
 
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
@@ -8,12 +8,12 @@ use crate::eviction::QueueKind;
 const BLOCK_KEY_BYTES: usize = 36;
 /// Length of a block's value.
 const BLOCK_VALUE_BYTES: usize = 53;
-/// The value of `expires_at_ms` for a retention without an end.
+/// The `expires_at_ms` value for a retention that never expires.
 const NEVER: u64 = u64::MAX;
 /// Length of an extent's value.
 const EXTENT_VALUE_BYTES: usize = 7;
 
-/// The place and the metadata of a block.
+/// A block's location and metadata.
 ///
 /// ```text
 /// offset  0       4            8           16           20     24            32        33

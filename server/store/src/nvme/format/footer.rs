@@ -1,14 +1,14 @@
-//! The footer at the end of every record, byte by byte.
+//! The byte layout of the footer that ends every record.
 //!
 //! ```text
 //! offset  0      8        10     11    12         16   48           52          56          64           68     124
 //!         magic  version  codec  zero  namespace  key  payload_len  stored_len  generation  payload_crc  zeros  footer_crc
 //! ```
 //!
-//! Numbers are little-endian. `footer_crc` is the crc32 of the 124 bytes before it, `payload_crc` that of the
-//! original payload, whatever the codec. The record begins with the stored bytes and has as many whole sectors
-//! as they and the footer need. The footer is in its last 128 bytes. So the footer's crc detects a torn write of
-//! the last sector, and the payload's crc a torn write of any other.
+//! Numbers are little-endian. `footer_crc` is the crc32 of the 124 bytes before it, and `payload_crc` covers the original
+//! payload, whatever the codec. The record starts with the stored bytes and has as many whole sectors as they and the footer
+//! need. The footer is in its last 128 bytes. The footer crc therefore detects a torn write in the last sector, and the
+//! payload crc detects one in any other sector.
 
 use hearth_proto::limits::RECORD_FOOTER_BYTES;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId};

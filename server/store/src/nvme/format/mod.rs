@@ -1,4 +1,4 @@
-//! The formats on disk, byte by byte: superblocks, footers of records, and entries of the index.
+//! The on-disk byte formats: superblocks, record footers and index entries.
 
 pub(crate) mod codec;
 mod entry;

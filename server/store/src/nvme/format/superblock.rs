@@ -1,4 +1,4 @@
-//! The superblock at the start of every slab, byte by byte.
+//! The byte layout of the superblock that starts every slab.
 //!
 //! ```text
 //! offset  0      8        10    12     16        32            40           48            80     4092
@@ -19,7 +19,7 @@ const MAGIC: &[u8; 8] = b"HRTHSLAB";
 /// The magic number of builds from before version 0.1.0, which also numbered their formats from 1.
 const EARLIER_BUILD_MAGIC: &[u8; 8] = b"HRTHSLB\n";
 const VERSION: u16 = 1;
-/// Maximum length of the name of the program that created a slab.
+/// Maximum name length for the binary that created a slab.
 const CREATED_WITH_BYTES: usize = 32;
 const CREATED_WITH_AT: usize = 48;
 const FIELDS_END: usize = CREATED_WITH_AT + CREATED_WITH_BYTES;
@@ -41,24 +41,24 @@ impl fmt::Debug for StoreId {
     }
 }
 
-/// Name and version of the program that created a slab, and a hash of the folder that it used: at most 32 printable ASCII
+/// Name and version of the binary that created a slab, and a hash of the directory that it used: at most 32 printable ASCII
 /// characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CreatedWith(String);
 
 impl CreatedWith {
-    /// The name and version of this program, and the hash of `dir`, the folder of the store's index.
+    /// This binary's name and version, and the hash of `dir`, the store's index directory.
     pub(crate) fn hearth_in(dir: &Path) -> Self {
         let folder_hash = crc32fast::hash(dir.as_os_str().as_bytes());
         Self::new(&format!(concat!("hearth ", env!("CARGO_PKG_VERSION"), " {:08x}"), folder_hash))
     }
 
-    /// True if both values have an equal hash of the store's folder, whatever the versions of the programs.
+    /// True if both values have the same store directory hash, regardless of the binary versions.
     pub(crate) fn is_from_folder_of(&self, other: &Self) -> bool {
         self.folder_hash() == other.folder_hash()
     }
 
-    /// Returns the hash of the store's folder, which is the third word of the text.
+    /// Returns the store directory hash, which is the third word in the text.
     fn folder_hash(&self) -> Option<&str> {
         self.0.split(' ').nth(2)
     }
@@ -89,10 +89,10 @@ fn is_printable(c: char) -> bool {
     matches!(c, ' '..='~')
 }
 
-/// The contents of a superblock.
+/// The superblock contents.
 ///
-/// *Units*: bytes. *Invariants*: `extent_bytes` and `data_offset` are positive multiples of a sector, and
-/// `data_offset` lies behind the superblock.
+/// *Units*: bytes. *Invariants*: `extent_bytes` and `data_offset` are positive multiples of a sector, and `data_offset` lies
+/// after the superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
     pub(crate) store_id: StoreId,

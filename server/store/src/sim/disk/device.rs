@@ -1,5 +1,5 @@
-//! A device on a simulated disk. It uses the transfer table of the real drivers. The world decides when an
-//! operation ends, and with which fault.
+//! A device on a simulated disk. It uses the same transfer table as the real drivers. The world decides when an operation
+//! completes, and with which fault.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::sync::SimulatedTime;
 /// Maximum number of transfers in flight on one device.
 const TRANSFERS_MAX: usize = 16;
 
-/// The driver of one disk in one run of the store.
+/// One disk's driver during one store run.
 pub(crate) struct SimulatedDevice {
     state: Mutex<DeviceState>,
     disk: Arc<Mutex<SimulatedDisk>>,
@@ -97,7 +97,7 @@ impl SimulatedDevice {
         self.state.lock().errors
     }
 
-    /// The number of reads that have returned the bytes of a wrong place.
+    /// The number of reads that returned bytes from the wrong offset.
     pub(crate) fn misdirected_reads(&self) -> u64 {
         self.state.lock().misdirected_reads
     }
@@ -121,8 +121,8 @@ impl SimulatedDevice {
         }
     }
 
-    /// Ends the operation at `index` among those in flight: performs it on the disk, or injects one of `faults` in its
-    /// place. Then notifies the store and starts further operations. Returns the event for the trace.
+    /// Completes the in-flight operation at `index`: performs it on the disk, or injects one of `faults` instead. Then
+    /// notifies the store and starts further operations. Returns the event for the trace.
     pub(crate) fn complete(&self, index: usize, rng: &mut Rng, faults: &Faults) -> Completion {
         let mut state = self.state.lock();
         let in_flight = state.in_flight.swap_remove(index);
@@ -134,8 +134,8 @@ impl SimulatedDevice {
         completion
     }
 
-    /// Cuts the power of the device, which refuses further requests. Writes in flight reach the disk's cache,
-    /// so that the crash of the disk decides their effect. No transfer is completed.
+    /// Cuts power to the device, which then refuses further requests. In-flight writes reach the disk's cache, so that the
+    /// disk crash decides their effect. No transfer is completed.
     pub(crate) fn crash(&self) {
         let mut state = self.state.lock();
         state.stopped = true;
@@ -270,8 +270,8 @@ impl SimulatedDevice {
 }
 
 impl DeviceState {
-    /// Starts every operation that the transfer table allows now, by adding it to `in_flight`. A sync covers only the
-    /// writes that have ended by now.
+    /// Starts every operation that the transfer table allows now, by adding it to `in_flight`. A sync covers only the writes
+    /// that have completed so far.
     fn submit_all(&mut self, disk: &Mutex<SimulatedDisk>, time: &SimulatedTime) {
         while let Some(submission) = self.transfers.next(time.now()) {
             let operation = match submission.operation {
@@ -312,7 +312,7 @@ impl Device for SimulatedDevice {
         state.submit_all(&self.disk, &self.time);
     }
 
-    /// Refuses further requests, and ends the remaining operations without faults.
+    /// Refuses further requests, and completes the remaining operations without faults.
     fn stop(&self) {
         self.state.lock().stopped = true;
         let mut rng = Rng::new(0);
@@ -345,8 +345,8 @@ fn shorten(len: usize, rng: &mut Rng, faults: &Faults) -> usize {
     SECTOR_BYTES + rng.index(further_atoms) * ATOM_BYTES
 }
 
-/// Returns a random offset for a misdirected transfer. It is aligned to an atom, and `len` bytes fit between it and the end
-/// of the disk.
+/// Returns a random offset for a misdirected transfer. It is atom-aligned, and `len` bytes fit between it and the end of the
+/// disk.
 fn misdirected_offset(rng: &mut Rng, disk_bytes: usize, len: usize) -> usize {
     let last_atom = disk_bytes.saturating_sub(len) / ATOM_BYTES;
     rng.index(last_atom + 1) * ATOM_BYTES

@@ -1,5 +1,5 @@
-//! The simulated index on disk. A commit takes time and is durable when it has ended. If the power fails
-//! during a commit, or after an error, its changes may be durable or not.
+//! The simulated on-disk index. A commit takes time and is durable once it completes. If power fails during a commit, or
+//! after an error, the commit's changes may or may not be durable.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +30,7 @@ pub(crate) struct DiskIndexState {
     extent_bytes: usize,
     pub(crate) blocks: BTreeMap<BlockId, BlockEntry>,
     pub(crate) extents: BTreeMap<u32, ExtentEntry>,
-    /// The end of the generations that the store has reserved.
+    /// The upper bound of the generations that the store has reserved.
     generation: u64,
     /// The commit in flight.
     pending: Option<(DiskIndexChanges, CompletionCallback)>,
@@ -113,7 +113,7 @@ impl DiskIndexState {
         (entry.sector as usize * SECTOR_BYTES / self.extent_bytes) as u32
     }
 
-    /// The place of an entry's record, given the entry of its extent.
+    /// Returns an entry's record location, given its extent's entry.
     fn location_in(&self, entry: &BlockEntry, extent: &ExtentEntry) -> RecordLocation {
         let extent_offset = DATA_OFFSET + extent.location.local as usize * self.extent_bytes;
         let offset_in_extent = entry.sector as usize * SECTOR_BYTES % self.extent_bytes;
@@ -229,19 +229,19 @@ impl SimulatedDiskIndex {
             state.apply(&changes);
         }
         drop(state);
-        // The callback is dropped, because the store has ended.
+        // The callback is dropped, because the store has stopped.
         drop(done);
     }
 
-    /// Performs a commit at once, after checking that the records of its new entries are durable.
+    /// Performs a commit immediately, after checking that its new entries' records are durable.
     fn check_and_commit(&self, changes: &DiskIndexChanges) -> io::Result<()> {
         self.check_durable(changes);
         self.state.lock().commit(changes)
     }
 
-    /// Checks that the record of each new entry in `changes` is durable, and stores the first entry that fails in
-    /// `premature`, for the world to report. The check runs when a commit is requested, because the records may be released
-    /// again before the commit ends.
+    /// Checks that each new entry in `changes` has a durable record, and stores the first entry that fails in `premature`,
+    /// for the world to report. The check runs when a commit is requested, because the records may be released again before
+    /// the commit completes.
     fn check_durable(&self, changes: &DiskIndexChanges) {
         let mut state = self.state.lock();
         for change in &changes.list {
@@ -292,8 +292,8 @@ impl RecordLocation {
     }
 }
 
-/// Whether the durable bytes at `location` are the complete record of `entry`, with its id, generation and checksum. Also
-/// true if a silent fault may have damaged the record, because the store cannot know of that.
+/// Whether the durable bytes at `location` are the complete record for `entry`, with its id, generation and checksum. Also
+/// true if a silent fault may have damaged the record, because the store cannot detect such a fault.
 pub(crate) fn is_durable(disks: &Disks, entry: &BlockEntry, location: RecordLocation) -> bool {
     if location.may_be_damaged(disks) {
         return true;

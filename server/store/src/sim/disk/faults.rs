@@ -1,4 +1,4 @@
-//! The kinds of faults in one run, and their probabilities.
+//! The fault kinds in one run, and their probabilities.
 
 use crate::sim::rng::Rng;
 
@@ -16,7 +16,7 @@ pub(crate) struct Faults {
     pub(crate) false_sync: u32,
     pub(crate) misdirected_read: u32,
     pub(crate) misdirected_write: u32,
-    /// A bit of the medium flips, per step of the simulation.
+    /// A bit flips on the medium, per simulation step.
     pub(crate) bit_flip: u32,
     /// The disk cannot grow for a while.
     pub(crate) full: u32,
@@ -24,13 +24,12 @@ pub(crate) struct Faults {
     pub(crate) commit_error: u32,
     /// The power fails during a commit.
     pub(crate) commit_crash: u32,
-    /// The device ends no operations for a while, per step.
+    /// The device completes no operations for a while, per step.
     pub(crate) stall: u32,
 }
 
 impl Faults {
-    /// Chooses the faults of one run. In 40% of the runs, these are only crashes, delays, short transfers and
-    /// full disks.
+    /// Chooses the faults for one run. In 40% of the runs, these are only crashes, delays, short transfers and full disks.
     pub(crate) fn choose(rng: &mut Rng) -> Self {
         let harmless = Self {
             short: rng.pick(&[0, 300, 2_000]),

@@ -1,4 +1,4 @@
-//! The disks and the index of a simulated store. The oracle asks them what would survive a crash now.
+//! A simulated store's disks and index. The oracle queries them for what would survive a crash now.
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! A simulated disk, which models what a crash preserves.
 //!
-//! A write is visible when it has ended, and volatile until a sync that started after its end. A crash
-//! affects each volatile write separately. The disk makes no random decisions: the caller of
-//! [`SimulatedDisk::crash`] decides the effect on each write.
+//! A write is visible once it completes, and volatile until a sync that started after its completion. A crash affects each
+//! volatile write separately. The disk makes no random decisions: the caller of [`SimulatedDisk::crash`] decides the effect
+//! on each write.
 
 pub(crate) mod device;
 pub(crate) mod disk_index;
@@ -49,9 +49,9 @@ pub(crate) struct SimulatedDisk {
     spare_buffers: Vec<Vec<u8>>,
 }
 
-/// A write that has ended, and that no sync has covered yet.
+/// A completed write that no sync has covered yet.
 struct VolatileWrite {
-    /// The number of writes that ended before this one.
+    /// The number of writes that completed before this one.
     number: u64,
     offset: usize,
     data: Vec<u8>,
@@ -110,15 +110,16 @@ impl SimulatedDisk {
         self.limit_bytes = limit_bytes;
     }
 
-    /// Fills `into` with the visible bytes at `offset`, and returns their number. It is smaller if the disk ends earlier.
+    /// Fills `into` with the visible bytes at `offset`, and returns the byte count, which is smaller if the disk ends
+    /// earlier.
     pub(crate) fn read(&self, offset: usize, into: &mut [u8]) -> usize {
         let range = self.clamp(offset, into.len());
         into[..range.len()].copy_from_slice(&self.visible[range.clone()]);
         range.len()
     }
 
-    /// Writes `data` at `offset`, and returns the number of bytes, which is smaller if the disk ends earlier. The write is
-    /// visible at once, but volatile until a sync covers it. It clears earlier marks of damage in its range.
+    /// Writes `data` at `offset`, and returns the byte count, which is smaller if the disk ends earlier. The write is visible
+    /// immediately, but volatile until a sync covers it. It clears earlier damage marks in its range.
     pub(crate) fn write(&mut self, offset: usize, data: &[u8]) -> usize {
         let range = self.clamp(offset, data.len());
         let data = &data[..range.len()];
@@ -132,7 +133,7 @@ impl SimulatedDisk {
         range.len()
     }
 
-    /// The number of ended writes: a sync that starts now covers these.
+    /// The number of completed writes. A sync that starts now covers these writes.
     pub(crate) fn writes_ended(&self) -> u64 {
         self.writes_ended
     }
@@ -141,7 +142,7 @@ impl SimulatedDisk {
         self.volatile.len()
     }
 
-    /// Makes the current length of the disk durable, and all writes among the first `covered` that it has ever ended. The
+    /// Makes the current disk length durable, along with the first `covered` writes that the disk has ever completed. The
     /// caller reads `covered` from [`Self::writes_ended`] when the sync starts.
     pub(crate) fn sync(&mut self, covered: u64) {
         self.durable_len = self.len_bytes();
@@ -179,11 +180,11 @@ impl SimulatedDisk {
         }
     }
 
-    /// Loses power. The arguments make all decisions:
+    /// Simulates a power loss. The arguments make all decisions:
     ///
     /// - `choose_len` receives the range from the durable to the visible length, and returns the new length.
     /// - `reorder` receives the indexes of the volatile writes, and may change the order in which they reach the disk.
-    /// - `choose_effect` receives the number of atoms of each write, in that order.
+    /// - `choose_effect` receives each write's atom count, in that order.
     pub(crate) fn crash(
         &mut self,
         choose_len: impl FnOnce(Range<usize>) -> usize,
@@ -241,7 +242,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Marks the atoms of a range as damaged by a silent fault, so that the oracle no longer requires the records there.
+    /// Marks the atoms in a range as damaged by a silent fault, so that the oracle no longer requires the records there.
     pub(crate) fn taint(&mut self, offset: usize, len: usize) {
         let range = self.clamp(offset, len);
         self.tainted[atoms(&range)].fill(true);
@@ -289,7 +290,7 @@ impl SimulatedDisk {
     }
 }
 
-/// Returns the indexes of the atoms that a range of bytes touches.
+/// Returns the indexes of the atoms that a byte range touches.
 fn atoms(range: &Range<usize>) -> Range<usize> {
     range.start / ATOM_BYTES..range.end.div_ceil(ATOM_BYTES)
 }

@@ -1,4 +1,4 @@
-//! The oracle's knowledge about one name.
+//! The oracle's state for one block name.
 
 use crate::sim::disk::medium::DurableReplica;
 
@@ -22,7 +22,7 @@ pub(crate) struct BlockState {
     pub(crate) intact: Option<IntactReplica>,
     /// Time until which the block must stay on the node.
     pub(crate) pinned_until_us: u64,
-    /// Removals in flight: each of them may end a pin at any time.
+    /// In-flight removals, each of which may release a pin at any time.
     pub(crate) removes: u32,
 }
 
@@ -44,7 +44,7 @@ impl BlockState {
     }
 }
 
-/// Returns the new value of a field that has the last step in which a condition held: [`NOW`] while the condition holds,
+/// Returns the new value of a field that tracks the last step in which a condition held: [`NOW`] while the condition holds,
 /// `step` if it has just ended, and otherwise the previous value `last_step_before`.
 fn last_step(holds_now: bool, last_step_before: u64, step: u64) -> u64 {
     if holds_now {

@@ -25,19 +25,19 @@ pub(crate) struct PutHistory {
     attempts: BTreeMap<(BlockName, PayloadVersion), PutAttempts>,
     /// The payload with which each generation was first observed.
     generations: BTreeMap<Generation, (BlockName, PayloadVersion)>,
-    /// Of the ended removals of each name, the one that began last.
+    /// For each name, the completed removal that started last.
     last_removals: BTreeMap<BlockName, RemovalSteps>,
     last_version: u32,
 }
 
-/// The steps in which a removal began and ended.
+/// The steps in which a removal started and completed.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct RemovalSteps {
     began: u64,
     ended: u64,
 }
 
-/// What an ended put has done with its payload.
+/// What a completed put did with its payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PutEffect {
     MaybeStored,
@@ -50,9 +50,9 @@ struct PutAttempts {
     len: usize,
     /// The number of puts in flight.
     running: u32,
-    /// True if an ended put may have stored the payload.
+    /// True if a completed put may have stored the payload.
     stored: bool,
-    /// The step in which the last such put ended.
+    /// The step in which the last such put completed.
     ended_at: u64,
 }
 
@@ -88,7 +88,7 @@ impl PutHistory {
         attempts.running += 1;
     }
 
-    /// Records that a put has ended in `step`. With `PutEffect::MaybeStored`, reads may return its payload until a later
+    /// Records that a put completed in `step`. With `PutEffect::MaybeStored`, reads may return its payload until a later
     /// removal.
     pub(crate) fn put_ended(
         &mut self,
@@ -105,8 +105,7 @@ impl PutHistory {
         }
     }
 
-    /// Records a removal that has ended, with the steps in which it began and ended. Only the removal that began last is
-    /// kept for each name.
+    /// Records a completed removal with its start and end steps. Only the removal that started last is kept for each name.
     pub(crate) fn removed(&mut self, name: BlockName, began: u64, ended: u64) {
         let last_removal = self.last_removals.entry(name).or_default();
         *last_removal = RemovalSteps { began, ended }.max(*last_removal);
@@ -117,9 +116,9 @@ impl PutHistory {
         self.last_removals.clear();
     }
 
-    /// Checks that a read that began in step `read_began` may return this version of a block. A put of it must be in
-    /// flight, or may have stored it. In the second case, no removal may have begun after the last such put and ended
-    /// before the read.
+    /// Checks that a read that started in step `read_began` may return this block version. A put for the version must either
+    /// be in flight or have possibly stored it. In the second case, no removal may have started after the last such put and
+    /// completed before the read.
     pub(crate) fn check_readable(
         &self,
         name: BlockName,

@@ -1,7 +1,7 @@
-//! Checks every result of a store against all calls in all its runs.
+//! The oracle, which checks every store result against all calls in all its runs.
 //!
-//! The oracle does not depend on the code of the store. It sees the calls and their results, the deltas, the
-//! index on disk and the disks. Where concurrent calls may take effect in either order, it accepts both.
+//! The oracle does not depend on the store's code. It sees the calls and their results, the deltas, the on-disk index and the
+//! disks. Where concurrent calls may take effect in either order, it accepts both.
 
 mod block;
 pub(crate) mod history;
@@ -84,7 +84,7 @@ impl Oracle {
         Payload { version: self.history.new_version(), len }
     }
 
-    /// Records the start of a call. The payload of a put may be read from now on, and a removal may end the block's pin.
+    /// Records that a call has started. From now on, a put's payload may be read, and a removal may release the block's pin.
     pub(crate) fn began(&mut self, call: &Call) {
         match call.kind {
             CallKind::Put { version, len, .. } => self.history.put_began(call.name, version, len),
@@ -156,9 +156,9 @@ impl Oracle {
         Ok(removed)
     }
 
-    /// Checks that the store has not removed an intact record as damaged (INV-ACK): if its count of corrupt or stale blocks
-    /// has grown, a fault must have been able to affect one of the `removed` replicas. After any damage or I/O error, also
-    /// stops requiring pins.
+    /// Checks that the store has not removed an intact record as damaged (INV-ACK): if its corrupt or stale block count has
+    /// grown, a fault must have been able to affect one of the `removed` replicas. After any damage or I/O error, also stops
+    /// requiring pins.
     fn check_removed_replicas(
         &mut self,
         removed: &RemovedReplicas,
@@ -171,7 +171,7 @@ impl Oracle {
         self.rejected = rejected;
 
         if rejected > 0 || medium.errors() > 0 {
-            // Damage also ends the pin of a block, and the store does not report which block it was.
+            // Damage also releases a block's pin, and the store does not report which block it was.
             for block in &mut self.blocks {
                 block.pinned_until_us = 0;
             }
@@ -277,8 +277,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks the result of a call that has ended at `now_us`, and records its effect. Returns the lease of a hit, so that
-    /// the caller can hold it for a while.
+    /// Checks the result of a call that completed at `now_us`, and records its effect. Returns a hit's lease, so that the
+    /// caller can hold it for a while.
     pub(crate) fn check(
         &mut self,
         call: &Call,
@@ -327,7 +327,7 @@ impl Oracle {
         }
     }
 
-    /// Records the end of a put, and checks that an acknowledged block is stored and that a refusal has a cause.
+    /// Records a put's completion, and checks that an acknowledged block is stored and that a refusal has a cause.
     fn check_put(
         &mut self,
         call: &Call,
@@ -345,7 +345,7 @@ impl Oracle {
         };
         self.history.put_ended(call.name, version, self.step, effect);
 
-        // The block may be gone again when the call ends, but a tier must have held it at some time during the call.
+        // The block may be gone again when the call completes, but a tier must have held it at some time during the call.
         let block = &self.blocks[call.name.0 as usize];
         let was_held = block.held_at >= call.began;
         let was_on_nvme = block.nvme_at >= call.began;
@@ -377,8 +377,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the bytes of a hit. They must be the payload of a put under the requested name. That put may have stored
-    /// them, no removal has followed it, and the lease has its generation.
+    /// Checks a hit's bytes. They must be the payload of a put under the requested name. That put must have possibly stored
+    /// them, no removal may have followed it, and the lease must have its generation.
     fn check_hit(&mut self, call: &Call, lease: &Lease) -> Result<(), BrokenInvariant> {
         self.hits += 1;
         let Some((name, version)) = identify(lease).filter(|(name, _)| *name == call.name) else {
@@ -412,8 +412,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Records a granted pin, so that the block must stay until the pin ends. Ignores the pin if it may have ended already:
-    /// the block was absent at some time during the call, or a removal is in flight.
+    /// Records a granted pin, so that the block must stay until the pin ends. Ignores the pin if it may have been released
+    /// already: the block was absent at some time during the call, or a removal is in flight.
     fn record_pin(&mut self, call: &Call) {
         let CallKind::Pin { duration_us } = call.kind else { return };
         let block = &mut self.blocks[call.name.0 as usize];
@@ -485,7 +485,7 @@ impl Oracle {
     }
 }
 
-/// Checks that a call has ended by its deadline, not counting the pause of its caller (INV-DEADLINE).
+/// Checks that a call completed by its deadline, excluding its caller's pause (INV-DEADLINE).
 fn check_in_time(call: &Call, now_us: u64) -> Result<(), BrokenInvariant> {
     let pause_us = match call.kind {
         // These calls have no deadline.

@@ -1,4 +1,4 @@
-//! The calls of a simulated store.
+//! The workload: calls to a simulated store.
 
 pub(crate) mod payload;
 pub(crate) mod tasks;
@@ -16,7 +16,7 @@ use crate::arena::Lease;
 use crate::error::{GetError, PutError, ReserveError};
 use crate::store::{GetOutcome, PutMeta, PutOutcome, Store};
 
-/// Timeout of the calls that fill, verify or close the store, long enough that none of them expires.
+/// Timeout for calls that fill, verify or close the store. It is long enough that they never expire.
 pub(crate) const LONG_TIMEOUT_US: u64 = 60_000_000;
 
 /// One call, for the oracle.
@@ -25,7 +25,7 @@ pub(crate) struct Call {
     pub(crate) number: u64,
     pub(crate) kind: CallKind,
     pub(crate) name: BlockName,
-    /// The step in which the call began.
+    /// The step in which the call started.
     pub(crate) began: u64,
     pub(crate) deadline_us: u64,
 }
@@ -232,7 +232,7 @@ async fn sleep(store: &Store, pause_us: u64) {
     if pause_us > 0 {
         let clock = &store.core().clock;
         let until = clock.now() + Duration::from_micros(pause_us);
-        // The future never ends, so this waits until the timeout.
+        // The future never completes, so this waits until the timeout.
         let _ = clock.timeout_at(until, pending::<()>()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Names and payloads of simulated blocks. A payload depends on name and version, and contains both.
+//! Simulated block names and payloads. A payload is derived from the name and version, and contains both.
 
 use hearth_proto::{BlockId, BlockKey, NamespaceId};
 
@@ -15,7 +15,7 @@ pub(crate) struct BlockName(pub(crate) u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PayloadVersion(pub(crate) u32);
 
-/// What determines the bytes of a payload, together with the name of its block.
+/// The parameters that determine a payload's bytes, together with the block name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Payload {
     pub(crate) version: PayloadVersion,
@@ -67,8 +67,8 @@ pub(crate) fn is_payload_of(payload: &[u8], name: BlockName, version: PayloadVer
     last_word.starts_with(last_bytes)
 }
 
-/// Returns the word of eight bytes at `index` in the payload of this name, version and length. The first word contains the
-/// name and the version.
+/// Returns the 8-byte word at `index` in the payload for this name, version and length. The first word contains the name and
+/// the version.
 fn word(index: usize, name: BlockName, version: PayloadVersion, len: usize) -> u64 {
     let name_and_version = (u64::from(name.0) << 32) | u64::from(version.0);
     if index == 0 {

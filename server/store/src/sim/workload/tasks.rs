@@ -1,4 +1,4 @@
-//! The concurrent calls of a simulated store: futures that the simulation polls one at a time.
+//! Concurrent calls to a simulated store: futures that the simulation polls one at a time.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -50,8 +50,8 @@ impl Tasks {
         self.running.iter().filter(|task| task.is_ready()).count()
     }
 
-    /// Polls one of the ready calls once, which the random number `choice` selects. If the call ends, its result waits for
-    /// [`Self::take_ended`]. Returns the number of the call, or `None` if none is ready.
+    /// Polls one ready call once, selected by the random number `choice`. If the call completes, its result is kept for
+    /// [`Self::take_ended`]. Returns the call number, or `None` if no call is ready.
     pub(crate) fn poll_any(&mut self, choice: u64) -> Option<u64> {
         let ready_count = self.ready_count() as u64;
         if ready_count == 0 {

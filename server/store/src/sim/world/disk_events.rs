@@ -1,10 +1,10 @@
-//! Events of the simulated disks.
+//! Simulated disk events.
 
 use super::World;
 
 impl World {
-    /// Ends a random one of the operations in flight on all devices, possibly with a fault, and traces it. At least one
-    /// operation must be in flight.
+    /// Completes a random in-flight operation on any device, possibly with a fault, and traces it. At least one operation
+    /// must be in flight.
     pub(crate) fn complete_any(&mut self) {
         self.completions += 1;
         // The index counts the operations of all devices, one device after the other.

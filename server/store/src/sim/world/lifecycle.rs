@@ -134,7 +134,7 @@ impl World {
         StoreParts { slabs, disk_index, clock, seed: self.rng.next() }
     }
 
-    /// Cuts the power with random effects on the volatile writes, which ends the open store and all its calls.
+    /// Cuts the power with random effects on the volatile writes, which terminates the open store and all its calls.
     pub(crate) fn crash(&mut self) -> Result<(), BrokenInvariant> {
         let mut rng = self.rng.fork();
         let style = CrashStyle::choose(&mut rng);
@@ -186,14 +186,14 @@ impl World {
         Ok(())
     }
 
-    /// Closes the store, although calls may still be in flight, runs until they have ended, and checks for leaks. If the
+    /// Closes the store, although calls may still be in flight, runs until they have completed, and checks for leaks. If the
     /// power fails during a commit meanwhile, the store crashes instead.
     pub(crate) fn close(&mut self) -> Result<(), BrokenInvariant> {
         self.begin_call(CallKind::Close, BlockName(0), LONG_TIMEOUT_US);
         let Some(store_run) = &self.store_run else { return Ok(()) };
         let Some(nvme) = &store_run.store.core().nvme else { return Ok(()) };
         let mailbox = Arc::clone(&nvme.mailbox);
-        // Fails only if the writer has ended.
+        // Fails only if the writer has exited.
         let _ = mailbox.send(WriterMessage::Stop);
         self.run_until_writer_ends()?;
         if self.power_failed() {
@@ -218,7 +218,7 @@ impl World {
         self.end_run()
     }
 
-    /// Runs steps until the writer has ended, or the power fails.
+    /// Runs steps until the writer has exited or the power fails.
     fn run_until_writer_ends(&mut self) -> Result<(), BrokenInvariant> {
         while !self.power_failed() && self.writer().is_some_and(|writer| !writer.has_ended()) {
             if self.step()? == StepOutcome::Idle {
@@ -229,8 +229,8 @@ impl World {
         Ok(())
     }
 
-    /// Ends the run of a closed store. Checks its leases, its inventory, its used space and its failed extents, and that it
-    /// has no pending writes and no errors without a cause. Then drops the store, and checks that its arena is empty.
+    /// Finishes a closed store's run. Checks its leases, inventory, used space and failed extents, and that it has no pending
+    /// writes and no unexplained errors. Then drops the store, and checks that its arena is empty.
     fn end_run(&mut self) -> Result<(), BrokenInvariant> {
         let Some(mut store_run) = self.store_run.take() else { return Ok(()) };
         store_run.end_leases()?;
@@ -341,7 +341,7 @@ impl World {
         self.run_calls()
     }
 
-    /// Drops all calls at a crash, including those that have ended but are not checked yet. The oracle treats each of them
+    /// Drops all calls at a crash, including those that have completed but are not checked yet. The oracle treats each call
     /// as having an unknown effect.
     fn abandon_calls(&mut self) {
         let mut tasks = self.tasks.lock();
@@ -382,7 +382,7 @@ impl CrashStyle {
         }
     }
 
-    /// Chooses the length of a disk after the crash, from `possible_lens.start` to `possible_lens.end`, both included.
+    /// Chooses a disk's length after the crash, from `possible_lens.start` to `possible_lens.end`, inclusive.
     fn choose_disk_len(self, rng: &mut Rng, possible_lens: Range<usize>) -> usize {
         if self == Self::KeepAll {
             return possible_lens.end;

@@ -1,7 +1,7 @@
-//! A store on simulated dependencies, and the scheduler of the simulation.
+//! A store on simulated dependencies, and the simulation scheduler.
 //!
-//! Everything runs on the caller's thread. In each step, the seed selects one of the possible actions: a call
-//! is polled, a device ends an operation, the writer runs, time passes, a caller gives up.
+//! Everything runs on the caller's thread. In each step, the seed selects one possible action: a call is polled, a device
+//! completes an operation, the writer runs, time passes, a caller gives up.
 
 mod disk_events;
 mod lifecycle;
@@ -37,7 +37,7 @@ const LEASES_MAX: usize = 4;
 /// Steps after which a run counts as stuck.
 const STEPS_MAX: u64 = 50_000;
 
-/// Switches for one simulation run that do not follow from its seed, such as logging.
+/// Simulation options that are not derived from the seed, such as logging.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimulationOptions {
     /// Keeps a log of every event.
@@ -75,11 +75,11 @@ pub(crate) struct World {
     pub(crate) calls_to_come: u32,
     pub(crate) crashes: u64,
     pub(crate) opens: u64,
-    /// Operations that the devices have ended.
+    /// Operations that the devices have completed.
     pub(crate) completions: u64,
     /// Calls that have started in all runs.
     calls: u64,
-    /// The time until which the devices end no operations.
+    /// The time until which the devices complete no operations.
     stalled_until_us: u64,
     /// A block that was just removed, and that the next call puts again with other bytes.
     replaced: Option<BlockName>,
@@ -88,7 +88,7 @@ pub(crate) struct World {
 /// One run of the store, from opening to closing or a crash.
 pub(crate) struct StoreRun {
     pub(crate) store: Store,
-    /// `None` after it has ended.
+    /// `None` after the writer has exited.
     pub(crate) writer: Option<Writer>,
     pub(crate) arena: Arc<Arena>,
     leases: Vec<HeldLease>,
@@ -114,9 +114,9 @@ pub(crate) enum StepOutcome {
 enum Action {
     /// A call that is ready is polled.
     Poll,
-    /// A device ends an operation.
+    /// A device completes an operation.
     Complete,
-    /// The commit of the index ends.
+    /// The index commit completes.
     Commit,
     /// The writer handles its messages.
     RunWriter,
@@ -130,7 +130,7 @@ enum Action {
     DropLease,
     /// A bit of a disk flips.
     FlipBit,
-    /// The devices end no operations for a while.
+    /// The devices complete no operations for a while.
     Stall,
     /// The free space of a disk changes.
     Fill,
@@ -138,7 +138,7 @@ enum Action {
     Compare,
 }
 
-/// An action that a step may choose. Its probability is its share of the weights of all possible actions.
+/// An action that a step may choose. Its probability is its share of all possible actions' total weight.
 struct CandidateAction {
     action: Action,
     weight: u64,
@@ -146,7 +146,7 @@ struct CandidateAction {
 }
 
 impl StoreShape {
-    /// Draws the sizes of the store and the kind of its workload for one simulation.
+    /// Draws the store sizes and the workload kind for one simulation.
     fn choose(rng: &mut Rng) -> Self {
         let churns = rng.one_in(2);
         Self {
@@ -247,7 +247,7 @@ impl World {
         self.record_event(kind.name(), &[call.number, u64::from(name.0), kind.trace_code(), timeout_us]);
     }
 
-    /// Runs steps until all calls have started and ended, or the power fails.
+    /// Runs steps until all calls have started and completed, or the power fails.
     pub(crate) fn run_calls(&mut self) -> Result<(), BrokenInvariant> {
         while !self.power_failed() && (self.calls_to_come > 0 || self.tasks.lock().len() > 0) {
             if self.step()? == StepOutcome::Idle {
@@ -275,8 +275,8 @@ impl World {
     }
 
     /// Lets the devices start and deliver their operations, and then checks what has happened since the last check: the
-    /// store's deltas, the new entries of the index, and the results of ended calls. Results are not checked after a power
-    /// failure, because the crash abandons their calls.
+    /// store's deltas, new index entries, and completed calls' results. Results are not checked after a power failure,
+    /// because the crash abandons their calls.
     pub(crate) fn check_step(&mut self) -> Result<(), BrokenInvariant> {
         let Some(store_run) = &self.store_run else { return Ok(()) };
         for device in &self.medium.devices {
@@ -307,8 +307,8 @@ impl World {
         Ok(())
     }
 
-    /// Has the oracle check the result of a call. Keeps the lease of a hit until a later step drops it and checks its bytes
-    /// again.
+    /// Passes a call's result to the oracle for checking. Keeps a hit's lease until a later step drops it and rechecks its
+    /// bytes.
     fn check_ended_call(&mut self, call: &Call, result: CallResult) -> Result<(), BrokenInvariant> {
         let now_us = self.time.now_us();
         self.trace.event(now_us, "ended", &[call.number]);

@@ -1,7 +1,7 @@
-//! Recovery of a store with an NVMe tier.
+//! Recovery for a store with an NVMe tier.
 //!
-//! The index on disk is loaded into memory and checked for contradictions. The first reader of a block
-//! verifies its record. Recovery itself reads no records, so its duration depends on the number of blocks, not on their size.
+//! The on-disk index is loaded into memory and checked for consistency. A block's first reader verifies its record. Recovery
+//! itself reads no records, so its duration depends on the block count, not on block sizes.
 
 mod monitor;
 pub(crate) mod open;
@@ -52,7 +52,7 @@ pub struct RecoveryReport {
     pub reused_extents: u64,
     /// New path of an index that could not be read. The store started without its blocks.
     pub index_set_aside: Option<PathBuf>,
-    /// The paths of all indexes that were set aside and still exist, including those of earlier runs.
+    /// The paths of all indexes that were set aside and still exist, including those from earlier runs.
     pub damaged_indexes: Vec<PathBuf>,
     /// Whether the store had slabs, but its index was missing or damaged. The store started without their blocks.
     pub is_index_lost: bool,
@@ -95,8 +95,8 @@ pub(crate) fn assemble(
     Ok(AssembledStore { core: Arc::new(core), disk_index, report })
 }
 
-/// Creates the shared state of an empty store without an NVMe tier. [`assemble`] adds that tier afterwards. `seed`
-/// determines the hash of the index.
+/// Creates the shared state for an empty store without an NVMe tier. [`assemble`] adds that tier afterwards. `seed` seeds the
+/// index hash.
 pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, seed: u64) -> Core {
     let mut random = Random::new(seed);
     let hash_seed = HashSeed([random.next(), random.next(), random.next(), random.next()]);
@@ -129,8 +129,8 @@ fn recover(
 ) -> Result<(NvmeTier, RecoveryReport), OpenError> {
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
     let mut metadata = disk_index.metadata()?;
-    // An index entry cannot address the sectors of extents from this number on. No version of Hearth wrote such an
-    // extent, so its entry is ignored.
+    // An index entry cannot address sectors in extents at or above this number. No Hearth version wrote such an extent, so
+    // its entry is ignored.
     let extents_max = (SECTORS_MAX / u64::from(extent_sectors)).min(u32::MAX.into());
     metadata.extents.retain(|entry| u64::from(entry.extent) < extents_max);
 
@@ -172,8 +172,8 @@ fn recover(
     Ok((nvme, report))
 }
 
-/// Adds the first reservation of generations to `changes`. The caller commits them before it uses the allocator, so that the
-/// next run starts above all generations of this one (INV-FENCE).
+/// Adds the first generation reservation to `changes`. The caller commits them before it uses the allocator, so that the next
+/// run starts above all generations from this run (INV-FENCE).
 fn reserve_generations(first_generation: u64, changes: &mut DiskIndexChanges) -> GenerationAllocator {
     let reserved_until = first_generation + GenerationAllocator::RESERVE_STEP;
     let generations = GenerationAllocator::new(first_generation, reserved_until);
@@ -188,9 +188,9 @@ struct IndexRecovery<'a> {
     space: SpaceMap,
     volume: &'a Volume,
     extent_sectors: u64,
-    /// The number in the volume of each extent of the configured slabs, by its number in the index on disk.
+    /// Maps on-disk index numbers to volume extent numbers, for each extent in the configured slabs.
     extents: FxHashMap<u32, u32>,
-    /// The first generation of this run. The blocks of earlier runs have lower ones.
+    /// This run's first generation. Blocks from earlier runs have lower generations.
     first_generation: u64,
     saved_time: SavedTime,
     /// Corrections of the index on disk.
@@ -199,8 +199,8 @@ struct IndexRecovery<'a> {
 }
 
 impl<'a> IndexRecovery<'a> {
-    /// Creates a loader whose space map has all extents of `volume`, none of them in service yet. Extents that the index
-    /// on disk lists as failed are marked so.
+    /// Creates a loader whose space map has all extents in `volume`, none in service yet. Extents that the on-disk index
+    /// lists as failed are marked as failed.
     fn new(
         core: &'a Core,
         volume: &'a Volume,
@@ -246,9 +246,9 @@ impl<'a> IndexRecovery<'a> {
         QueuePosition { queue: last_use.queue, queued_at }
     }
 
-    /// Returns the first sector in the volume of an entry's record of `sectors`, if the entry is plausible. Its payload
-    /// must be within the store's limit, and its generation must come from an earlier run. Its record must lie in
-    /// existing extents, and be no longer than an uncompressed record.
+    /// Returns the volume sector at which an entry's record of `sectors` starts, if the entry is plausible. The payload must
+    /// be within the store's limit, and its generation must come from an earlier run. Its record must lie in existing
+    /// extents, and be no longer than an uncompressed record.
     fn locate_valid(&self, entry: &BlockEntry, sectors: u32) -> Option<u64> {
         let index_number = u32::try_from(entry.sector / self.extent_sectors).ok()?;
         let extent = *self.extents.get(&index_number)?;

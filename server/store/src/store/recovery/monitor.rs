@@ -1,6 +1,6 @@
-//! The threads that take failed drives out of service, and return them or their replacements (INV-RECOVER).
+//! The threads that take failed drives out of service, and return them or their replacements to service (INV-RECOVER).
 //!
-//! Each drive has a thread of its own, because any call to a drive that hangs may block.
+//! Each drive has its own thread, because any call to a hung drive may block.
 
 use std::convert::Infallible;
 use std::io;
@@ -22,7 +22,7 @@ use crate::store::{NvmeConfig, StoreConfig};
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
-/// Interval of all checks, and the unit of the pauses. Each tick takes one sample of the health of the drives.
+/// The check interval, which is also the unit for pauses. Each tick takes one drive health sample.
 const TICK: Duration = SAMPLE_INTERVAL;
 /// Longest wait until the index has hidden the blocks of a failed drive. The wait is limited because the durability
 /// thread itself may hang on that drive, while it lengthens a file.
@@ -52,7 +52,7 @@ pub(super) struct DriveMonitor {
 
 /// A running monitor.
 pub(super) struct MonitorThread {
-    /// Dropping the sender ends the thread.
+    /// Dropping the sender stops the thread.
     stop_sender: Sender<Infallible>,
     thread: JoinHandle<()>,
 }

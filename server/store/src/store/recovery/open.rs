@@ -24,7 +24,7 @@ use crate::tiers::Core;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::{CommitThread, Writer};
 
-/// Number of generations reserved for each second of wall-clock time. No store handles that many puts per second.
+/// Generations reserved per wall-clock second. No store handles that many puts per second.
 const GENERATIONS_PER_SECOND: u64 = 1 << 24;
 
 /// The threads of a store with an NVMe tier.
@@ -32,15 +32,15 @@ pub(crate) struct StoreThreads {
     mailbox: Arc<Mailbox<WriterMessage>>,
     writer: JoinHandle<()>,
     pub(crate) drives: Vec<Arc<Drive>>,
-    /// The directory of the index and of the register of slabs.
+    /// The directory that holds the index and the slab register.
     pub(crate) dir: PathBuf,
     monitors: Vec<MonitorThread>,
 }
 
 impl StoreThreads {
-    /// Writes earlier puts to NVMe, then ends the threads.
+    /// Writes earlier puts to NVMe, then stops the threads.
     pub(crate) fn stop(self) {
-        // Fails only if the thread has ended already.
+        // Fails only if the thread has already exited.
         let _ = self.mailbox.send(WriterMessage::Stop);
         if self.writer.join().is_err() {
             tracing::error!("the durability thread panicked");
@@ -166,7 +166,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
 
 /// Adds the open slabs to the register, and warns of former ones. A full file system does not prevent the start.
 fn register_slabs(register: SlabRegister, nvme: &NvmeConfig, slabs: &[ConfiguredSlab]) {
-    // The path of a slab that has never opened may be a typing error, and lead to the data of others.
+    // If a slab has never been opened, its path may be a typo that points to unrelated data.
     let open_slabs = nvme.slabs.iter().zip(slabs).filter(|(_, slab)| slab.file.is_ok());
     for (slab_config, slab) in open_slabs {
         let removed = slab.set_aside_number.map_or(Ok(()), |number| register.remove(number));
@@ -216,7 +216,7 @@ fn recover_and_start_threads(
 
 /// Returns the initial contents for the index, which apply only if the index has to be created. The store keeps the id
 /// `known_store` from its existing slabs, or gets a random id. The first generation follows the wall clock, so that it
-/// exceeds the generations of an earlier store in the folder.
+/// exceeds any earlier store's generations in the directory.
 fn create_options(
     config: &StoreConfig,
     clock: &Clock,

@@ -1,4 +1,4 @@
-//! Opens the slabs of a store, creates missing ones, and renames damaged ones.
+//! Opens a store's slabs, creates missing ones, and renames damaged ones.
 //!
 //! The superblock is read and written through the page cache. Direct transfers never touch it.
 
@@ -24,7 +24,7 @@ const ABSENT: &str = "it does not exist; attach or mount the drive, or create an
 /// Bytes beyond the start of the first extent that are checked for foreign data.
 const PROBED_BEYOND_DATA_OFFSET: usize = 64 << 10;
 
-/// The content at the paths of the slabs, in the order of the configuration.
+/// The content at each slab path, in configuration order.
 pub(crate) struct ProbedSlabs {
     contents: Vec<SlabContent>,
 }
@@ -87,13 +87,14 @@ impl ProbedSlabs {
         Ok(Self { contents })
     }
 
-    /// Returns the store id in the first slab that is in the store's folder, or that a store in this folder has created. A
-    /// store that has lost its index continues with that id. Other slabs may belong to a node that is only stopped.
+    /// Returns the store id from the first slab that is in the store directory, or that a store in this directory has
+    /// created. A store that has lost its index continues with that id. Other slabs may belong to a node that is merely
+    /// stopped.
     pub(crate) fn store_id(&self, nvme: &NvmeConfig) -> Option<StoreId> {
         let this_folder = CreatedWith::hearth_in(&nvme.dir);
         self.contents.iter().zip(&nvme.slabs).find_map(|(content, slab)| {
             let SlabContent::Slab(superblock) = content else { return None };
-            // The folder may have been moved together with its slab.
+            // The directory may have been moved together with its slab.
             let is_in_folder = slab.path.parent() == Some(&nvme.dir);
             let is_own = is_in_folder || superblock.created_with.is_from_folder_of(&this_folder);
             is_own.then_some(superblock.store_id)
@@ -111,7 +112,7 @@ impl ProbedSlabs {
         register: &SlabRegister,
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
-        // The errors of `check` advise deleting a slab. That advice must not be given for the slab of a running node.
+        // The errors from `check` advise deleting a slab. That advice must not be given for a running node's slab.
         self.refuse_locked_slabs(nvme)?;
         self.fail_foreign_slabs(nvme, metadata.store);
         self.check(config, nvme, metadata)?;
@@ -119,7 +120,7 @@ impl ProbedSlabs {
         let found_numbers: BTreeSet<u16> = self.superblocks().map(|superblock| superblock.slab).collect();
         let indexed_numbers: BTreeSet<u16> =
             metadata.extents.iter().map(|extent| extent.location.slab).collect();
-        // A store of 0.1.0 has not registered the paths of its slabs.
+        // A 0.1.0 store has not registered its slab paths.
         let known_numbers = found_numbers.iter().copied().chain(register.numbers()).collect();
         let is_unknown_slab_missing = !indexed_numbers.is_subset(&known_numbers);
         let mut unknown_numbers = indexed_numbers.difference(&known_numbers).copied();
@@ -176,7 +177,7 @@ impl ProbedSlabs {
             if matches!(content, SlabContent::Slab(_))
                 && let Err(error) = open_locked(&slab.path)
             {
-                // Discards a fault of the drive. `?` returns every other error, such as the lock of another process.
+                // Discards a drive fault. `?` returns every other error, such as a lock held by another process.
                 error.into_drive_fault()?;
             }
         }
@@ -272,11 +273,11 @@ impl SlabOpener {
     }
 }
 
-/// Opens the slab of a drive that was out of service, and compares it with `superblock`.
-/// Returns `None` if `accepted` allows only a replacement, and the path still has an intact slab of this store.
+/// Opens the slab on a drive that was out of service, and compares it with `superblock`. Returns `None` if `accepted` allows
+/// only a replacement, and the path still has an intact slab from this store.
 ///
 /// # Errors
-/// Why the drive cannot return yet. Data of others is left unchanged.
+/// Why the drive cannot return to service yet. Foreign data is left unchanged.
 pub(super) fn reopen(
     slab: &SlabConfig,
     dir: &Path,
@@ -305,7 +306,7 @@ pub(super) fn reopen(
     Ok(Some(ReopenedSlab { file, is_new, has_records }))
 }
 
-/// Starts the driver of a slab, on the NUMA node of its device.
+/// Starts a slab's driver on its device's NUMA node.
 pub(super) fn start_driver(
     config: &StoreConfig,
     nvme: &NvmeConfig,
@@ -381,7 +382,7 @@ enum SlabContent {
     Absent,
     /// An empty file or device.
     Blank,
-    /// A slab of this store or of another one.
+    /// A slab that belongs to this store or another one.
     Slab(Superblock),
     /// A slab whose superblock is damaged.
     Damaged,
@@ -390,13 +391,13 @@ enum SlabContent {
 }
 
 /// Reads the start of the file or device at `path` and classifies its content, without changing it. Unknown data and
-/// unsupported formats are errors. `dir` is the store's folder, for the error message.
+/// unsupported formats are errors. `dir` is the store directory, for the error message.
 fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
     if path.is_dir() {
         return Err(DeviceError::NotADevice { path: path.into() }.into());
     }
 
-    // Volume labels and superblocks of file systems can begin anywhere in this range.
+    // Volume labels and file system superblocks can start anywhere in this range.
     let mut probed = vec![0; SLAB_DATA_OFFSET_BYTES as usize + PROBED_BEYOND_DATA_OFFSET];
     let read_len = match read_start(path, &mut probed) {
         Ok(read_len) => read_len,
@@ -409,7 +410,7 @@ fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
     match Superblock::decode(bytes) {
         Ok(superblock) => Ok(SlabContent::Slab(superblock)),
         Err(SuperblockError::Blank) if is_blank => Ok(SlabContent::Blank),
-        // The creation of a file that ends within the superblock was interrupted.
+        // A file that ends within the superblock was interrupted during creation.
         Err(_) if read_len < SUPERBLOCK_BYTES && Superblock::may_begin_with(&bytes[..read_len]) => {
             Ok(SlabContent::Damaged)
         }
@@ -461,7 +462,7 @@ fn write_start(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Fills `bytes` from the start of a file or device, or up to its end. Returns the number of bytes that were read.
+/// Fills `bytes` from the start of a file or device, or up to its end. Returns the bytes read.
 fn read_start(path: &Path, bytes: &mut [u8]) -> io::Result<usize> {
     let mut file = File::open(path)?;
     let mut len = 0;

@@ -1,11 +1,11 @@
-//! Evicts blocks of a tier until a record fits, and enforces the quotas of namespaces.
+//! Evicts blocks from a tier until a record fits, and enforces namespace quotas.
 //!
-//! Each namespace has eviction queues of its own, and the least valuable of their first blocks is evicted. If a namespace
-//! exceeds its quota, its blocks are evicted first. A namespace below its fair share is skipped while it has no dead block
-//! (INV-TENANT). Raised priorities have a budget, so that they cannot take a whole tier.
+//! Each namespace has its own eviction queues, and the evictor picks the least valuable block among the queue heads. If a
+//! namespace exceeds its quota, its blocks are evicted first. A namespace below its fair share is skipped while it has no
+//! dead block (INV-TENANT). Raised priorities have a budget, so that they cannot take a whole tier.
 //!
-//! The namespaces are kept in the order of their turns, so an eviction visits only a few of them. The shares depend on
-//! all namespaces, and are computed again after as many changes as there are namespaces.
+//! Namespaces are sorted by eviction bound, so an eviction visits only a few namespaces. The shares depend on all namespaces,
+//! and are recomputed after as many changes as there are namespaces.
 
 mod namespace;
 mod shares;
@@ -27,11 +27,11 @@ use crate::index::LockMode;
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
 /// limit bounds how long other calls wait: evicting a block takes about a microsecond.
 const EVICTIONS_MAX: usize = 1_024;
-/// Blocks with a raised priority may take 1/N of a tier, and of a quota that is used up, where N is this value.
+/// Blocks with a raised priority may take 1/N of a tier, and of an exhausted quota, where N is this value.
 const RAISED_DIVISOR: u64 = 2;
 /// Maximum number of blocks that one preview visits: the longest chain.
 const PREVIEWED_MAX: usize = hearth_proto::limits::CHAIN_BLOCKS_MAX;
-/// Maximum number of namespaces without an evictable block that one call examines again. They take turns.
+/// Maximum number of namespaces without an evictable block that one call rechecks. They are rechecked round-robin.
 const BUSY_RETRIES_MAX: usize = 8;
 
 /// The blocks of a tier, for the evictor.
@@ -39,7 +39,7 @@ pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
     /// The size of the tier.
     fn capacity_bytes(&self) -> u64;
 
-    /// Updates the priority of a block that is in no queue, after the time at which its retention was to end.
+    /// Updates a dequeued block's priority after its retention was due to expire.
     fn refresh_priority(&self, block: EntryHandle);
 
     /// Gives the default priority to a block with a raised one that is in no queue.
@@ -58,14 +58,14 @@ pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool;
 }
 
-/// The blocks of a tier that can be evicted, in order.
+/// A tier's evictable blocks, in eviction order.
 #[derive(Default)]
 pub(crate) struct Evictor {
     /// All namespaces with blocks or a quota.
     namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
     /// All those namespaces in the order of eviction.
     turns: BTreeSet<(EvictionBound, NamespaceId)>,
-    /// The namespaces whose turns expire, by that time in microseconds.
+    /// The namespaces whose eviction bounds expire, ordered by expiry time in microseconds.
     turn_expiries: BTreeSet<(u64, NamespaceId)>,
     /// The namespaces that exceed their quotas.
     over_quota: BTreeSet<NamespaceId>,
@@ -157,7 +157,7 @@ impl Evictor {
                 return None;
             }
             let victim = self.update(id, |namespace, shares| namespace.find_victim(shares, now_us, blocks));
-            // The real turn may be later than its lower bound, so that another namespace is the first now.
+            // The namespace's actual position may be later than its lower bound, so another namespace may now be first.
             if victim.is_some() && self.turns.first().is_some_and(|(_, first)| *first == id) {
                 return victim;
             }
@@ -195,8 +195,8 @@ impl Evictor {
         result
     }
 
-    /// Calls `visit` with the least valuable blocks, in the order of eviction, until it breaks or has seen
-    /// [`PREVIEWED_MAX`] of them. Evicts nothing.
+    /// Calls `visit` with the least valuable blocks, in eviction order, until it breaks or has seen [`PREVIEWED_MAX`] blocks.
+    /// Evicts nothing.
     pub(crate) fn preview(
         &mut self,
         now_us: u64,
@@ -268,7 +268,7 @@ impl Evictor {
         ids.filter(|id| self.shares.is_below(*id, self.charged_bytes(*id))).collect()
     }
 
-    /// Returns the cost of evicting a block with this value out of its order.
+    /// Returns the cost of evicting a block with this value out of order.
     pub(crate) fn window_cost(&self, value: BlockValue, now_us: u64) -> WindowCost {
         let is_live = value.level.is_raised() || now_us < value.queue_position.live_until_us();
         let is_below_share = self.shares.is_below(value.namespace, self.charged_bytes(value.namespace));
@@ -281,7 +281,8 @@ impl Evictor {
         local.map(|(id, _)| id).chain(self.shares.remote_bytes.keys()).copied().collect()
     }
 
-    /// Resets the turns that may have become too late since the last call, and computes the shares if that is due.
+    /// Resets the eviction bounds that may have become too high since the last call, and recomputes the shares if they are
+    /// due.
     fn catch_up(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
         if self.changes_until_division == 0 {
             self.divide(now_us, blocks);
@@ -302,8 +303,8 @@ impl Evictor {
         }
     }
 
-    /// Computes the shares of the tier and of the budget for raised priorities, and ends the priorities beyond that
-    /// budget. Visits all namespaces.
+    /// Computes each namespace's share of the tier and the raised-priority budget, and drops raised priorities that exceed
+    /// that budget. Visits all namespaces.
     fn divide(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
         let pool_ids = self.pool_namespaces();
         let pool_bytes = pool_ids.iter().map(|id| self.shares.pool_bytes(*id, self.charged_bytes(*id)));
@@ -315,7 +316,7 @@ impl Evictor {
         for id in &ids {
             self.update(*id, |namespace, _| {
                 namespace.expire(now_us, blocks);
-                // Only these turns depend on the shares.
+                // Only these eviction bounds depend on the shares.
                 if let EvictionBound::Protected { .. } = namespace.turn {
                     namespace.turn = EvictionBound::Unknown;
                 }
@@ -334,7 +335,7 @@ impl Evictor {
     /// not allocated, so another thread may take it before the caller does.
     ///
     /// The blocks with the lowest values go first, whatever their size. When much of the tier is free and the record still
-    /// does not fit, not even in the place of the next victim, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
+    /// does not fit, even in the next victim's place, adjacent blocks are evicted instead ([`SpaceMap::cheapest_window`]).
     pub(crate) fn free_space(
         &mut self,
         space: &Mutex<SpaceMap>,
@@ -399,9 +400,9 @@ impl Evictor {
         }
     }
 
-    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`, and returns the bytes of the longest
-    /// one. Returns `None` if there is no such group, or if one of its blocks has come into use. The blocks that were evicted
-    /// before that one stay evicted.
+    /// Evicts the cheapest group of adjacent blocks whose space fits a record of `sectors`, and returns the longest block's
+    /// size in bytes. Returns `None` if there is no such group, or if one of its blocks has come into use. The blocks that
+    /// were evicted before that one stay evicted.
     fn clear_window(
         &mut self,
         space: &Mutex<SpaceMap>,

@@ -1,4 +1,4 @@
-//! The blocks of one namespace in a tier, and the namespace's place in the order of eviction.
+//! One namespace's blocks in a tier, and the namespace's position in the eviction order.
 
 use std::cmp::Reverse;
 
@@ -21,13 +21,13 @@ pub(super) struct EvictableNamespace {
     /// `None` is unlimited.
     pub(super) quota_bytes: Option<u64>,
     pub(super) turn: EvictionBound,
-    /// The time from which `turn` may be too late, because a retention or the protection of the namespace ends.
+    /// The time from which `turn` may be too high, because a retention or the namespace's protection expires.
     pub(super) turn_expires_at_us: Option<u64>,
 }
 
-/// The place of a namespace in the order of eviction. The namespace with the lowest turn evicts first.
+/// A namespace's position in the eviction order. The namespace with the lowest bound evicts first.
 ///
-/// A turn is a lower bound, because a use only makes a block more valuable, and any other change resets the turn.
+/// The position is a lower bound, because a use only makes a block more valuable, and any other change resets the bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum EvictionBound {
     /// The namespace has changed, so its queues must be read again.
@@ -57,7 +57,7 @@ impl EvictableNamespace {
         }
     }
 
-    /// Returns the block that the namespace would evict next, and updates the namespace's turn.
+    /// Returns the block that the namespace would evict next, and updates the namespace's eviction bound.
     pub(super) fn find_victim(
         &mut self,
         shares: &Shares,
@@ -90,7 +90,7 @@ impl EvictableNamespace {
     }
 
     /// If the namespace is below its share and has no dead block, returns the time at which its oldest block dies. A block
-    /// with a raised priority is live until that priority ends.
+    /// with a raised priority is live until that priority expires.
     pub(super) fn protected_until_us(
         &mut self,
         shares: &Shares,
@@ -133,13 +133,13 @@ impl EvictableNamespace {
         self.queues.remove(block, queued.priority, queued.queue_position);
     }
 
-    /// Ends the retentions of this namespace that have expired. Their blocks get the default priority. A block that
-    /// already had the default priority is demoted, because it is no longer needed.
+    /// Removes this namespace's expired retentions. Their blocks get the default priority. A block that already had the
+    /// default priority is demoted, because it is no longer needed.
     pub(super) fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
         while let Some(block) = self.queues.next_expired(now_us) {
             let before = blocks.queued(block);
             self.remove(block, &before);
-            // If a use has renewed the retention, the block returns with its later end.
+            // If a use has renewed the retention, the block is requeued with its later expiry.
             blocks.refresh_priority(block);
             if before.priority.level == PriorityLevel::DEFAULT {
                 let queued_at = blocks.state(block).used_at;
@@ -149,8 +149,8 @@ impl EvictableNamespace {
         }
     }
 
-    /// Ends the raised priorities of the least valuable blocks until the others fit into `budget_bytes`, but at most
-    /// [`EVICTIONS_MAX`] of them.
+    /// Drops raised priorities from the least valuable blocks until the remaining blocks fit in `budget_bytes`. Handles at
+    /// most [`EVICTIONS_MAX`] blocks.
     pub(super) fn limit_raised(&mut self, budget_bytes: u64, now_us: u64, blocks: &impl EvictableBlocks) {
         let lowest_raised = PriorityLevel::DEFAULT.next();
         for _ in 0..EVICTIONS_MAX {

@@ -1,20 +1,20 @@
-//! The division of a tier among namespaces.
+//! Fair sharing of a tier among namespaces.
 //!
-//! The shares divide the bytes that are stored, not the capacity. They therefore need no estimate of padding, compression
-//! or failed drives, and a namespace that is alone is never below its share.
+//! The shares divide the stored bytes, not the capacity. They therefore need no estimates for padding, compression or failed
+//! drives, and a sole namespace is never below its share.
 
 use std::collections::BTreeMap;
 
 use hearth_proto::NamespaceId;
 
-/// 1/N of the stored bytes belongs to no share, where N is this value. Namespaces of nearly equal size thus compete by
-/// age, and the largest one always exceeds its share.
+/// 1/N of the stored bytes belongs to no share, where N is this value. Similarly sized namespaces thus compete by age, and
+/// the largest one always exceeds its share.
 const UNSHARED_DIVISOR: u64 = 32;
 
-/// The share of a namespace, and what the other nodes of the pool store.
+/// The per-namespace share, and the bytes stored on other pool nodes.
 #[derive(Default)]
 pub(super) struct Shares {
-    /// The bytes of each namespace on other nodes. Empty for a tier that is no part of a pool.
+    /// Each namespace's bytes on other nodes. Empty if the tier is not in a pool.
     pub(super) remote_bytes: BTreeMap<NamespaceId, u64>,
     /// The share, which is equal for all namespaces, as of the last division.
     share_bytes: u64,

@@ -1,11 +1,11 @@
-//! The write budget: a token bucket for the bytes that are written to NVMe, and the blocks that wait for it.
+//! The write budget: a token bucket for NVMe write bytes, and the blocks that are waiting for it.
 //!
-//! Each write is a debt of its namespace, and the budget repays all debts at an equal rate. Any namespace may write while
-//! the debts together are below one burst. Beyond that, only a namespace whose debt is below an equal share of the burst
-//! may write, and the others wait until its writes are repaid too (INV-TENANT).
+//! Each write adds to its namespace's debt, and the budget repays all debts at an equal rate. Any namespace may write while
+//! the total debt is below one burst. Beyond that, only a namespace whose debt is below an equal share of the burst may
+//! write. The other namespaces wait until its writes are repaid too (INV-TENANT).
 //!
-//! Waiting blocks stay in the arena, where they are read and evicted like any other. Those of one namespace are written
-//! in their [`WriteOrder`]. This module has no clock: callers pass the time.
+//! Waiting blocks stay in the arena, where they are read and evicted like any other block. Within a namespace, they are
+//! written in [`WriteOrder`]. This module has no clock: callers pass the time.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use super::write::WriteOrder;
 
 /// The period of the budget, in microseconds.
 const DAY_US: u128 = 86_400_000_000;
-/// A burst may have the budget of an hour: 1/N of a day, where N is this value.
+/// A burst may use one hour's budget: 1/N of a day, where N is this value.
 const BURST_DAY_DIVISOR: u64 = 24;
 /// A burst may fill at most 1/N of the tier, where N is this value.
 const BURST_CAPACITY_DIVISOR: u64 = 8;
@@ -30,9 +30,9 @@ pub(crate) struct WriteBudget {
     refilled_at_us: u64,
     /// The namespaces with waiting blocks.
     waiting: FxHashMap<NamespaceId, WaitingBlocks>,
-    /// Those namespaces by their `turn`, the one with the lowest debt first.
+    /// The namespaces with waiting blocks, ordered by `turn`, lowest debt first.
     turns: BTreeSet<(u64, NamespaceId)>,
-    /// The key of each waiting block among those of its namespace.
+    /// Each waiting block's sort key within its namespace.
     orders: FxHashMap<BlockId, WriteOrder>,
 }
 
@@ -58,8 +58,8 @@ impl WriteBudget {
         }
     }
 
-    /// Charges a write to its namespace. Writes that cannot wait, such as those of durable puts, may overdraw the budget
-    /// by up to the bytes of one day for each namespace.
+    /// Charges a write to its namespace. Writes that cannot wait, such as durable puts, may overdraw the budget by up to one
+    /// day's bytes per namespace.
     pub(crate) fn record_write(&mut self, namespace: NamespaceId, bytes: u64, now_us: u64) {
         self.refill(now_us);
         let debt_bytes_max = self.bytes_per_day.saturating_add(self.burst_bytes);
@@ -71,8 +71,8 @@ impl WriteBudget {
         }
     }
 
-    /// True if a new block may be written immediately. It overtakes no waiting block of its own namespace, and those of
-    /// others only within its namespace's share.
+    /// True if a new block may be written immediately. The block never overtakes a waiting block in its own namespace, and
+    /// overtakes other namespaces' blocks only within its namespace's share.
     pub(crate) fn allows_write(&mut self, namespace: NamespaceId, now_us: u64) -> bool {
         self.refill(now_us);
         if self.waiting.contains_key(&namespace) {
@@ -88,8 +88,8 @@ impl WriteBudget {
         self.is_below_share(namespace) || self.debts.total_bytes() < 2 * self.burst_bytes
     }
 
-    /// True if at most half of a full burst is left. The node then reports that it is over its budget, which keeps the
-    /// rest for the puts of its own clients.
+    /// True if at most half a burst is left. The node then reports that it is over its budget, which reserves the rest for
+    /// its local clients' puts.
     pub(crate) fn is_low(&mut self, now_us: u64) -> bool {
         self.refill(now_us);
         self.debts.total_bytes() >= self.burst_bytes / 2
@@ -136,7 +136,7 @@ impl WriteBudget {
         Some(id)
     }
 
-    /// The waiting blocks: first those of the namespace with the lowest debt, in the order of their writes.
+    /// The waiting blocks in write order, starting with the namespace that has the lowest debt.
     pub(crate) fn deferred(&self) -> impl Iterator<Item = BlockId> {
         self.turns.iter().flat_map(|(_, namespace)| &self.waiting[namespace].blocks).map(|(_, id)| *id)
     }
@@ -153,8 +153,8 @@ impl WriteBudget {
         self.debts.total_bytes() < self.burst_bytes
     }
 
-    /// True if the debt of a namespace is below an equal part of the burst. Only namespaces with a debt have a part, and
-    /// one that writes less than its part of the budget soon has no debt.
+    /// True if a namespace's debt is below an equal share of the burst. Only namespaces with a debt have a share, and a
+    /// namespace that writes less than its budget share soon has no debt.
     fn is_below_share(&self, namespace: NamespaceId) -> bool {
         self.debts.bytes_of(namespace) < self.burst_bytes / self.debts.debtor_count().max(1)
     }
@@ -168,7 +168,7 @@ impl WriteBudget {
         self.debts.repay(u64::try_from(earned_bytes).unwrap_or(u64::MAX));
     }
 
-    /// The budget of the time from the origin of the clock until `at_us`.
+    /// The budget earned between the clock's origin and `at_us`.
     fn earned_bytes_at(&self, at_us: u64) -> u128 {
         u128::from(self.bytes_per_day) * u128::from(at_us) / DAY_US
     }

@@ -1,9 +1,9 @@
-//! The bytes that each namespace has written and that the write budget has not covered yet.
+//! Write debts: the bytes that each namespace has written and that the write budget has not covered yet.
 //!
-//! A repayment is divided equally among the namespaces with a debt. It advances one counter instead of changing each
-//! debt, so its cost does not grow with the number of namespaces.
+//! A repayment is divided equally among the namespaces with a debt. It advances one counter instead of changing each debt, so
+//! its cost does not grow with the namespace count.
 //!
-//! *Source*: the virtual time of Parekh and Gallager, *A Generalized Processor Sharing Approach to Flow Control*, 1993.
+//! *Source*: virtual time in Parekh and Gallager, *A Generalized Processor Sharing Approach to Flow Control*, 1993.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ use rustc_hash::FxHashMap;
 pub(super) struct WriteDebts {
     /// The bytes that would have been repaid to a namespace that always had a debt.
     repaid_bytes: u64,
-    /// For each namespace with a debt, the value of `repaid_bytes` at which that debt ends.
+    /// For each namespace with a debt, the `repaid_bytes` value at which that debt is paid off.
     ends: FxHashMap<NamespaceId, u64>,
-    /// The entries of `ends`, the earliest first.
+    /// The entries in `ends`, earliest first.
     by_end: BTreeSet<(u64, NamespaceId)>,
     total_bytes: u64,
     /// The rest of the last repayment, which was less than a byte for each namespace.

@@ -1,7 +1,8 @@
-//! The replicas on a drive that is out of service.
+//! Hidden replicas: the replicas on an out-of-service drive.
 //!
-//! They stay in the index, so that removals, purges and maximum ages reach them, and so that they return with their drive.
-//! Meanwhile they are reported as removed, and are in no eviction queue, because their eviction would free no usable space.
+//! They stay in the index, so that removals, purges and age limits still apply to them, and so that they return with their
+//! drive. Meanwhile they are reported as removed. They are not in any eviction queue, because evicting them would free no
+//! usable space.
 
 use hearth_proto::{AckLevel, BlockId};
 

@@ -1,4 +1,4 @@
-//! The state of the NVMe tier: volume, space, eviction queues, and the queue into the durability thread.
+//! The NVMe tier's state: volume, space, eviction queues, and the durability thread's message queue.
 
 mod budget;
 mod debts;
@@ -127,7 +127,7 @@ impl NvmeTier {
     pub(crate) async fn flush(&self) {
         let (done, wait) = oneshot::channel();
         if self.mailbox.send(WriterMessage::Flush(done)).is_ok() {
-            // The call returns whether the durability thread answers or ends.
+            // The call returns whether the durability thread responds or exits.
             let _ = wait.await;
         }
     }
@@ -144,8 +144,8 @@ impl NvmeTier {
     }
 }
 
-/// Allocates generations: numbers of puts that are unique for the whole life of the store. The index on disk
-/// records `reserved_until` before a generation below it is used, so none is used twice, even after a crash.
+/// Allocates generations: put numbers that are unique over the store's lifetime. The on-disk index records `reserved_until`
+/// before a generation below it is used, so none is used twice, even after a crash.
 pub(crate) struct GenerationAllocator {
     next: AtomicU64,
     reserved_until: AtomicU64,

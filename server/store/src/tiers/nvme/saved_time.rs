@@ -1,8 +1,8 @@
-//! The time in which the index on disk records the first puts and the last uses of blocks.
+//! Saved time: the time base in which the on-disk index records each block's first put and last use.
 //!
-//! The store's clock starts again with each process, and the wall clock can jump. The saved time continues from one process
-//! to the next and never runs backwards, so blocks keep their order (INV-RANK). The wall clock only estimates how long
-//! the store was closed.
+//! The store clock restarts with each process, and the wall clock can jump. Saved time continues from one process to the next
+//! and never runs backwards, so blocks keep their order (INV-RANK). The wall clock is used only to estimate how long the
+//! store was closed.
 
 use hearth_proto::limits::BLOCK_AGE_MS_MAX;
 

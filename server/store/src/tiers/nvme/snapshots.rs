@@ -1,8 +1,8 @@
-//! The end-of-prompt snapshots that stay only in memory until it is known whether they last.
+//! Held snapshots: end-of-prompt snapshots that stay only in memory until it is clear whether they will be superseded.
 //!
-//! A later turn supersedes most snapshots within a minute, and demotes them. Such a snapshot is never written. The others are
-//! written once they have been unused for [`IDLE_US`], when memory needs the space, or before a shutdown. This module has
-//! no clock: callers pass the time.
+//! A later conversation turn supersedes and demotes most snapshots within a minute. Such a snapshot is never written. The
+//! others are written once they have been idle for [`IDLE_US`], when their memory is needed, or before shutdown. This module
+//! has no clock: callers pass the time.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Generation of single sessions into a shared block tree.
 //!
-//! The workload of a seed must never change, so the number and the order of random draws are fixed.
+//! A seed's workload must never change, so the number and the order of random draws are fixed.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use rustc_hash::FxHashMap;
 use super::AgentParams;
 use crate::sessions::{BlockTree, ChainTip, IdScope, PriorityRange, Request, Session, TreeFull};
 
-/// Generates sessions, and keeps the state that they share: the block tree and the setup of each version.
+/// Generates sessions, and keeps the state that they share: the block tree and each version's setup.
 ///
-/// The *setup* is the start of a prompt that all sessions of one version of the agent harness share: its tool definitions
-/// and its system prompt.
+/// The *setup* is the prompt prefix shared by all sessions with one agent harness version: its tool definitions and its
+/// system prompt.
 pub(super) struct SessionGenerator<'a> {
     params: &'a AgentParams,
     seed: u64,
     tree: BlockTree,
     versions: Vec<HarnessVersion>,
-    /// The chain of each setup that is in the tree, by the index of its version and the role of its agent.
+    /// The chain for each setup in the tree, keyed by version index and agent role.
     setups: FxHashMap<(u32, AgentRole), ChainTip>,
 }
 
@@ -38,7 +38,7 @@ enum AgentRole {
     Subagent,
 }
 
-/// The context of one conversation: its number of tokens and the chain of its complete blocks.
+/// One conversation's context: its token count and its chain of complete blocks.
 struct ConversationContext {
     role: AgentRole,
     /// True if prompts omit the reasoning of earlier turns.
@@ -58,15 +58,15 @@ struct ConversationContext {
 struct TurnReasoning {
     /// Position of the first reasoning token in the context; `None` while the turn has no reasoning.
     start_tokens: Option<u64>,
-    /// Reasoning tokens in all answers of the turn.
+    /// Reasoning tokens in all the turn's responses.
     tokens: u64,
 }
 
-/// Numbers of tokens in the answer to a request.
+/// Token counts in the response to a request.
 struct OutputTokens {
     /// All tokens, reasoning included.
     tokens: u64,
-    /// Tokens of the reasoning, with which the answer starts.
+    /// Reasoning tokens, with which the response starts.
     reasoning: u64,
 }
 
@@ -117,7 +117,7 @@ impl ConversationContext {
 }
 
 impl<'a> SessionGenerator<'a> {
-    /// Creates a generator with an empty tree, and draws the length of the setup for each version of the agent harness.
+    /// Creates a generator with an empty tree, and draws the setup length for each agent harness version.
     pub(super) fn new(params: &'a AgentParams, seed: u64) -> Self {
         // Random stream 0 is for the state that sessions share.
         let mut rng = ChaCha12Rng::seed_from_u64(seed);
@@ -134,8 +134,8 @@ impl<'a> SessionGenerator<'a> {
         self.tree
     }
 
-    /// Generates session `number` with a random version of the agent harness, and appends it to `sessions`. If it has
-    /// sub-agents, each of them follows as a session of its own.
+    /// Generates session `number` with a random agent harness version, and appends it to `sessions`. If it has sub-agents,
+    /// each of them follows as a separate session.
     pub(super) fn generate_session(
         &mut self,
         number: u64,
@@ -156,9 +156,9 @@ impl<'a> SessionGenerator<'a> {
 
     /// Generates the conversation of the agent that the user talks to.
     ///
-    /// After each request, the context grows by the answer and by the results of tools. Instead of growing, it is
-    /// compacted if it would exceed its limit, and occasionally it is rebuilt. In some sessions, a new turn also drops
-    /// the reasoning of the previous turn.
+    /// After each request, the context grows by the response and the tool results. Instead of growing, it is compacted if it
+    /// would exceed its limit, and occasionally it is rebuilt. In some sessions, a new turn also drops the reasoning of the
+    /// previous turn.
     fn generate_main_agent(
         &mut self,
         version: u32,
@@ -314,8 +314,8 @@ impl<'a> SessionGenerator<'a> {
         opening_tokens.max(u64::from(self.params.block_tokens))
     }
 
-    /// Draws the number of tokens at which the context of a session is compacted. The limit is that of a large context
-    /// window for a random share of the sessions, and for every session whose first prompt exceeds the small limit.
+    /// Draws the token count at which a session's context is compacted. The limit is that of a large context window for a
+    /// random share of the sessions, and for every session whose first prompt exceeds the small limit.
     fn draw_compaction_limit(&self, first_prompt_tokens: u64, rng: &mut ChaCha12Rng) -> u64 {
         // All three values are drawn even if they are not used. Skipping a draw would change the workload of every seed.
         let small_limit = self.params.compact_at_tokens.draw_count(rng);
@@ -329,8 +329,8 @@ impl<'a> SessionGenerator<'a> {
         }
     }
 
-    /// Draws the length of an answer, and how much of it is reasoning. `reasoning_share` is the probability that an answer
-    /// has any reasoning, and `reasoning_token_share` is the part of its tokens that the reasoning then takes.
+    /// Draws a response's length, and how much of it is reasoning. `reasoning_share` is the probability that a response has
+    /// any reasoning, and `reasoning_token_share` is the fraction of its tokens that the reasoning then takes.
     fn draw_answer(&self, rng: &mut ChaCha12Rng) -> OutputTokens {
         let tokens = self.params.output_tokens.draw_count(rng);
         // The share is drawn even if it is not used. Skipping a draw would change the workload of every seed.
@@ -359,9 +359,9 @@ impl<'a> SessionGenerator<'a> {
         Duration::from_secs_f64(table.draw(rng))
     }
 
-    /// Returns the request that is sent at `at` with the whole context as its prompt, and appends the answer to the
-    /// context. The request has a retention priority for each part of its chain: the setup, the conversation, and
-    /// reasoning that later prompts omit.
+    /// Returns the request that is sent at `at` with the whole context as its prompt, and appends the response to the
+    /// context. The request has a retention priority for each part of its chain: the setup, the conversation, and reasoning
+    /// that later prompts omit.
     fn build_request(
         &mut self,
         context: &mut ConversationContext,

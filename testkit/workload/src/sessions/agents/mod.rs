@@ -1,9 +1,8 @@
 //! Generator of coding-agent sessions with measured distributions.
 //!
-//! A session alternates between model calls and tool calls. Its context usually grows. Sometimes it is
-//! compacted near the limit of the context window, rebuilt after the setup (tool definitions and system
-//! prompt), or shortened because the reasoning of a finished turn is dropped. Sub-agents are separate
-//! sessions with shorter prompts.
+//! A session alternates between model calls and tool calls. Its context usually grows. Sometimes it is compacted near the
+//! context window limit, rebuilt after the setup (tool definitions and system prompt), or shortened because a finished turn's
+//! reasoning is dropped. Sub-agents are separate sessions with shorter prompts.
 
 mod generator;
 
@@ -36,24 +35,23 @@ impl AgentShape {
 
 /// Parameters of generated sessions. The defaults are fitted to a trace.
 ///
-/// *Source*: 348 anonymised Claude Code sessions with 21,359 requests (callanjfox/kv-cache-tester,
-/// Apache-2.0), measured in complete blocks of 64 tokens. The quantile tables are rounded measurements. Some
-/// tails are reduced, because linear interpolation would overstate them. *Assumed* marks parameters that the
-/// trace does not contain. The ratio of context to answer matches the one of about 100 to 1 that Manus
-/// reports ("Context Engineering for AI Agents", 2025).
+/// *Source*: 348 anonymised Claude Code sessions with 21,359 requests (callanjfox/kv-cache-tester, Apache-2.0), measured in
+/// complete blocks of 64 tokens. The quantile tables are rounded measurements. Some tails are reduced, because linear
+/// interpolation would overstate them. *Assumed* marks parameters that the trace does not contain. The context-to-output
+/// ratio matches the roughly 100 to 1 that Manus reports ("Context Engineering for AI Agents", 2025).
 #[derive(Clone, Debug)]
 pub struct AgentParams {
     /// Name of the agent, for reports.
     pub name: &'static str,
     /// Tokens in one block.
     pub block_tokens: u32,
-    /// Number of versions of the agent harness. Sessions of one version share their setup.
+    /// Number of agent harness versions. Sessions with the same version share their setup.
     pub versions: u32,
-    /// Tokens of the tool definitions of a version, the first part of every prompt.
+    /// Tokens in a version's tool definitions, which start every prompt.
     pub tool_tokens: Quantiles,
-    /// Tokens of the system prompt of a version, which follows the tool definitions.
+    /// Tokens in a version's system prompt, which follows the tool definitions.
     pub system_tokens: Quantiles,
-    /// Requests of a session, without those of its sub-agents.
+    /// Requests per session, excluding sub-agent requests.
     pub requests: Quantiles,
     /// Tokens after the setup in the first prompt of a new session.
     pub opening_tokens: Quantiles,
@@ -62,11 +60,11 @@ pub struct AgentParams {
     pub resumed_share_short: f64,
     /// Share of resumed sessions among longer ones.
     pub resumed_share_long: f64,
-    /// Maximum number of requests of a short session.
+    /// Maximum requests in a short session.
     pub long_session_requests: u64,
-    /// Tokens of the first prompt of a resumed session.
+    /// Tokens in a resumed session's first prompt.
     pub resumed_tokens: Quantiles,
-    /// Tokens of an answer, reasoning included.
+    /// Tokens per response, including reasoning.
     pub output_tokens: Quantiles,
     /// Tokens that tools or the user add between two requests.
     pub result_tokens: Quantiles,
@@ -75,13 +73,13 @@ pub struct AgentParams {
     pub first_steps_result_factor: f64,
     /// Factor for `result_tokens` in the third to fifth step of a new session.
     pub next_steps_result_factor: f64,
-    /// Share of requests that start a new turn, which means that they contain new input of the user.
+    /// Share of requests that start a new turn, which means that they contain new user input.
     pub turn_share: f64,
-    /// Seconds from one request to the next within a turn: time of the model and of the tool.
+    /// Seconds from one request to the next within a turn: model time plus tool time.
     pub tool_gap_s: Quantiles,
     /// Seconds from one request to the next after a pause of the user.
     pub pause_s: Quantiles,
-    /// Share of requests that follow a pause of the user.
+    /// Share of requests that follow a user pause.
     pub pause_share: f64,
     /// Context size at which a session is compacted, in tokens.
     pub compact_at_tokens: Quantiles,
@@ -98,20 +96,20 @@ pub struct AgentParams {
     /// Share of sessions whose prompts omit the reasoning of earlier turns. All blocks after it change when
     /// the next turn starts. Templates such as Qwen3's always do this.
     pub reasoning_dropped_share: f64,
-    /// Share of answers that start with reasoning.
+    /// Share of responses that start with reasoning.
     pub reasoning_share: f64,
-    /// Share of reasoning in the tokens of such an answer. *Assumed.*
+    /// Share of such a response's tokens that are reasoning. *Assumed.*
     pub reasoning_token_share: Quantiles,
     /// Share of sessions that use sub-agents.
     pub subagent_session_share: f64,
-    /// Number of sub-agents of such a session.
+    /// Number of sub-agents in such a session.
     pub subagents: Quantiles,
     /// Requests of a sub-agent.
     pub subagent_requests: Quantiles,
-    /// Tokens of the tool definitions of a sub-agent. Sub-agents of a version share their setup with each
-    /// other, but not with their parents.
+    /// Tokens in a sub-agent's tool definitions. Sub-agents with the same version share their setup with each other, but not
+    /// with their parents.
     pub subagent_tool_tokens: u64,
-    /// Tokens of the system prompt of a sub-agent.
+    /// Tokens in a sub-agent's system prompt.
     pub subagent_system_tokens: u64,
     /// Tokens after the setup in the first prompt of a sub-agent.
     pub subagent_opening_tokens: Quantiles,
@@ -121,7 +119,7 @@ pub struct AgentParams {
     pub priority_setup: Priority,
     /// Retention priority of the conversation. *Assumed.*
     pub priority_conversation: Priority,
-    /// Retention priority of the conversation of a sub-agent. *Assumed.*
+    /// Retention priority for a sub-agent's conversation. *Assumed.*
     pub priority_subagent: Priority,
     /// Retention priority of reasoning that later prompts omit. *Assumed.*
     pub priority_dropped: Priority,
@@ -197,14 +195,13 @@ impl Default for AgentParams {
 impl AgentParams {
     /// Returns the parameters of Codex, which solves one task in each session without a user.
     ///
-    /// *Source*: statistics of 610 sessions with 20,230 requests on SWE-bench Pro, in "Serving Agentic Workloads
-    /// at Scale with vLLM x Mooncake" (vLLM blog, May 2026) and the card of its data set
-    /// Inferact/codex_swebenchpro_traces. They give the requests of a session, the first and last prompts, the mean
-    /// answer, the growth per request, the ratio of prompts to answers, and two quantiles of the gaps. The other
-    /// points of the tables are fitted to these.
+    /// *Source*: statistics of 610 sessions with 20,230 requests on SWE-bench Pro, in "Serving Agentic Workloads at Scale
+    /// with vLLM x Mooncake" (vLLM blog, May 2026) and the card of its data set Inferact/codex_swebenchpro_traces. They give
+    /// the requests per session, the first and last prompts, the mean response length, the growth per request, the
+    /// prompt-to-output ratio, and two quantiles of the gaps. The other points in the tables are fitted to these.
     ///
-    /// *Assumed*: the gaps are measured between the starts of requests. All sessions share a setup of 10,000
-    /// tokens, which matches the 41 KB of Codex's first request. Prompts only grow, and there are no sub-agents.
+    /// *Assumed*: the gaps are measured between request start times. All sessions share a setup of 10,000 tokens, which
+    /// matches the 41 KB of Codex's first request. Prompts only grow, and there are no sub-agents.
     pub fn codex() -> Self {
         let table = Quantiles::from_percentiles;
         Self {

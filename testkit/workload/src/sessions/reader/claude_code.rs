@@ -1,9 +1,9 @@
-//! Parser for coding-agent sessions of kv-cache-tester, with one session per line.
+//! Parser for coding-agent sessions from kv-cache-tester, with one session per line.
 //!
-//! Block ids are only unique within a session, so each session is an [`IdScope`]. The setup at the start of a
-//! prompt is the same in all sessions of one version of the agent harness. `tool_tokens` and `system_tokens`
-//! are its lengths. Its blocks are identified by model and lengths instead of session, so that sessions share
-//! them. Sub-agents become separate sessions after their parent.
+//! Block ids are only unique within a session, so each session is an [`IdScope`]. The setup at the start of a prompt is the
+//! same in all sessions with one agent harness version. `tool_tokens` and `system_tokens` are its lengths. Its blocks are
+//! identified by model and lengths instead of session, so that sessions share them. Sub-agents become separate sessions after
+//! their parent.
 
 use std::borrow::Cow;
 
@@ -57,7 +57,7 @@ struct RequestEntry<'a> {
     requests: Option<Vec<RequestEntry<'a>>>,
 }
 
-/// Identity of a setup: the model, and the lengths of tool definitions and system prompt.
+/// A setup's identity: the model, the tool definition length and the system prompt length.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct SetupKey {
     model: String,
@@ -310,7 +310,7 @@ impl ClaudeCodeParser {
             at,
             think_time,
             prompt,
-            // The trace has no ids for the blocks of the answer, so the chain ends with the prompt.
+            // The trace has no ids for output blocks, so the chain ends with the prompt.
             output: prompt,
             input_tokens,
             output_tokens: entry.output_tokens,

@@ -31,7 +31,7 @@ pub enum TraceFormat {
     ///
     /// *Source*: github callanjfox/kv-cache-tester.
     ClaudeCode,
-    /// One request per line, with global ids of blocks of 512 tokens.
+    /// One request per line, with global ids for 512-token blocks.
     ///
     /// *Source*: github kvcache-ai/Mooncake, FAST25-release.
     Mooncake,

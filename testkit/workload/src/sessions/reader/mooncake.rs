@@ -1,5 +1,5 @@
-//! Parser for the chat traces of Mooncake, with one request per line. Block ids are unique in the whole file,
-//! blocks have 512 tokens, and there are no session ids.
+//! Parser for Mooncake's chat traces, with one request per line. Block ids are unique in the whole file, blocks have 512
+//! tokens, and there are no session ids.
 //!
 //! Sessions are derived from prefixes. A request belongs to the session of the request that introduced its
 //! deepest known block. The first block is ignored, because it is a system prompt that all sessions share.
@@ -36,7 +36,7 @@ pub(super) struct MooncakeParser {
     last_at: Duration,
 }
 
-/// The chain of a prompt, and the session of its request.
+/// A prompt's chain, and its request's session.
 struct PlacedPrompt {
     tip: ChainTip,
     /// The index of the request's session. It equals the number of sessions so far if the request starts a new one.
@@ -101,7 +101,7 @@ impl TraceParser for MooncakeParser {
             at: at - session_start,
             think_time: None,
             prompt: prompt.tip,
-            // The trace has no ids for the blocks of the answer, so the chain ends with the prompt.
+            // The trace has no ids for output blocks, so the chain ends with the prompt.
             output: prompt.tip,
             input_tokens: line.input_length,
             output_tokens: line.output_length,

@@ -1,1 +1,1 @@
-"""The calls of the scheduler part to the cluster: lookups and claims."""
+"""The scheduler part's calls to the cluster: lookups and claims."""

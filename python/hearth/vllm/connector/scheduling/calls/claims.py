@@ -1,4 +1,4 @@
-"""Translates between the prompts of requests and the keys that `SharedPrefill` claims. Positions count tokens."""
+"""Translates between request prompts and the keys that `SharedPrefill` claims. Positions count tokens."""
 
 import time
 
@@ -10,7 +10,7 @@ from .lookups import Lookups
 
 
 class Claims:
-    """The claims of one engine. A request has one turn, from before its load until it has computed its prompt."""
+    """One engine's claims. A request has one `PrefillClaim`, from before its load until it has computed its prompt."""
 
     def __init__(self, store: EngineStore, lookups: Lookups, shared_prefill: SharedPrefill) -> None:
         self._store = store
@@ -18,7 +18,7 @@ class Claims:
         self._shared_prefill = shared_prefill
 
     def poll(self, tracked: TrackedRequest, claim: Claim) -> ClaimResult | None:
-        """Begins or advances the turn of a request. The result is `None` without an answer, and while another engine computes."""
+        """Starts or advances a request's claim. Returns `None` until the cluster responds, and while another engine computes."""
         is_new = tracked.calls.turn is None
         turn = tracked.calls.turn or self._begin(tracked, claim)
         tracked.calls.turn = turn
@@ -30,7 +30,7 @@ class Claims:
         stored_segments = turn.stored
         snapshot_end = 0
         if self._store.shape.groups.needs_snapshots:
-            # The last key of the turn is that of the snapshot.
+            # The claim's last key is the snapshot key.
             stored_segments = min(turn.stored, len(turn.keys) - 1)
             if turn.stored == len(turn.keys):
                 snapshot_end = turn.snapshot_end
@@ -38,27 +38,29 @@ class Claims:
         return ClaimResult(stored_end, snapshot_end, turn.load_by)
 
     def move(self, tracked: TrackedRequest, end: int) -> bool:
-        """Moves the claim of a request to the first segment after a step that ends at `end`, if the request holds a claim.
+        """Moves a request's claim to the first segment after a step that ends at `end`, if the request holds a claim.
 
-        Returns whether other engines may be waiting for the segments of this step.
+        Returns whether other engines may be waiting for this step's segments.
         """
         turn = tracked.calls.turn
         if turn is None:
             return False
         computed_keys = end // self._store.geometry.segment_tokens
-        # The key of the snapshot follows those of the segments in a turn, so a computed snapshot counts as one more key.
+        # In a claim, the snapshot key follows the segment keys, so a computed snapshot counts as one more key.
         if 0 < turn.snapshot_end <= end:
             computed_keys += 1
         return self._shared_prefill.compute(turn, computed_keys)
 
     def end(self, tracked: TrackedRequest) -> None:
-        """Ends the turn of a request, if it has one."""
+        """Ends a request's claim, if it has one."""
         if tracked.calls.turn:
             self._shared_prefill.end(tracked.calls.turn)
         tracked.calls.turn = None
 
     def _begin(self, tracked: TrackedRequest, claim: Claim) -> PrefillClaim:
-        """Starts to claim the segments that Hearth lacks for a request, and then its last snapshot if the model needs one."""
+        """Starts claiming a request's segments that are missing from Hearth, and then its last snapshot if the model needs
+        one.
+        """
         store = self._store
         first_segment = claim.stored_end // store.geometry.segment_tokens
         keys = store.transfers.segment_keys(tracked, first_segment, claim.last // store.geometry.segment_tokens)

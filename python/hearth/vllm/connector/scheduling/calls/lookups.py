@@ -1,4 +1,4 @@
-"""Starts and polls the lookups of requests. Positions count tokens."""
+"""Starts and polls request lookups. Positions count tokens."""
 
 import time
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from ..store import EngineStore
 
 
 class Lookups:
-    """The lookups of one engine. A request makes at most two calls, because its lookups share their rounds."""
+    """One engine's lookups. A request makes at most two calls, because its lookups share their rounds."""
 
     def __init__(self, store: EngineStore, steps: EngineSteps, timeout_ms: int) -> None:
         self._store = store
@@ -23,7 +23,7 @@ class Lookups:
         self._timeout_ms = timeout_ms
 
     def begin_for_load(self, tracked: TrackedRequest, first: int, last: int) -> None:
-        """Prepares the lookup of the segments that overlap the tokens from `first` to `last`, and of snapshots among them."""
+        """Prepares a lookup for the segments that overlap the tokens from `first` to `last`, and for snapshots among them."""
         store = self._store
         lookup = self._look_up_segments(tracked, first, last, ceil(last / store.geometry.segment_tokens))
         tracked.calls.lookup = lookup
@@ -35,15 +35,15 @@ class Lookups:
             self._look_up_snapshots(tracked, lookup, store.snapshots, store.geometry.matches_in_segment(first, last))
 
     def begin_second_round(self, tracked: TrackedRequest, ends: Sequence[int]) -> None:
-        """Prepares the lookup of all parts of the snapshots at `ends`, after the first round of `begin_for_load`."""
+        """Prepares a lookup for all snapshot parts at `ends`, after the first round from `begin_for_load`."""
         assert tracked.calls.lookup is not None, "the first round has ended"
         self._look_up_snapshots(tracked, tracked.calls.lookup, self._store.snapshots, ends)
 
     def begin_for_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
-        """Prepares to check whether Hearth has the blocks before `end`, which the request has found in vLLM's own cache.
+        """Prepares to check whether Hearth has the blocks before `end`, which the request has found in vLLM's prefix cache.
 
-        The request later saves those that Hearth lacks, because no other engine can load a later segment without them. The check
-        follows the first round of the lookup for a load, which it would delay.
+        The request later saves the missing ones, because no other engine can load a later segment without them. The check
+        follows the load's first lookup round, which it would otherwise delay.
         """
         store = self._store
         end = min(end, store.geometry.hashed_tokens(tracked.request))
@@ -54,11 +54,11 @@ class Lookups:
 
         prompt_end = store.places.prompt_end(tracked.request)
         if prompt_end <= end and store.places.is_useful(prompt_end):
-            # The engine has cached the whole prompt, so the request saves its snapshot only if the store lacks it.
+            # The engine has cached the whole prompt, so the request saves its snapshot only if the store does not have it.
             self._look_up_snapshots(tracked, lookup, store.snapshots, [prompt_end], is_use=True)
 
     def poll(self, lookup: RequestLookup, *, is_new: bool) -> StoredPrompt | None:
-        """Starts the calls of a lookup, waits briefly as `wait_for` does, and returns the result if there is one."""
+        """Starts a lookup's calls, waits briefly as `wait_for` does, and returns the result if there is one."""
         for call in lookup.calls():
             self.wait_for(call.job, is_new=is_new)
         return lookup.result()
@@ -84,7 +84,7 @@ class Lookups:
     ) -> None:
         """Prepares to look up the snapshots at `ends`, in place of those that `lookup` has.
 
-        A search is no use of the snapshots, which would keep those of all earlier turns from being evicted.
+        The search does not count as a use, because that would keep all earlier turns' snapshots from being evicted.
         """
         # A round that has not started takes the snapshots along.
         rounds = [each.segments.round for each in (lookup, tracked.calls.cached_lookup) if each]
@@ -98,5 +98,5 @@ class Lookups:
 def _add_chain(
     lookup_round: LookupRound, client: AdapterClient, keys: list[bytes], tracked: TrackedRequest, *, is_use: bool
 ) -> ChainLookup:
-    """Adds a chain to a round of lookups, under the trace of its request."""
+    """Adds a chain to a lookup round, under its request's trace."""
     return lookup_round.add(LookupChain(client.with_trace(tracked.traceparent), keys, is_use))

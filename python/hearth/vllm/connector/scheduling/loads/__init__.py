@@ -1,1 +1,1 @@
-"""The loads of an engine, as the `LoadMachine` of each request decides them."""
+"""An engine's loads, as decided by each request's `LoadMachine`."""

@@ -1,8 +1,8 @@
-"""Admission of loads, so that every request can be computed if its load fails (INV-HARMLESS).
+"""Load admission, so that every request can be computed if its load fails (INV-HARMLESS).
 
-A request holds pages while it waits for its blocks, and vLLM cannot preempt it. With a sliding window or a state, computing
-a prompt needs more pages than loading it. vLLM's scheduler stops at the first request that does not fit, and does not
-release the pages of those behind it. So if loads hold most of the cache and fail, the engine never answers again.
+A request holds pages while it waits for its blocks, and vLLM cannot preempt it. With a sliding window or a state, computing a
+prompt needs more pages than loading it. vLLM's scheduler stops at the first request that does not fit, and does not release
+the pages held by requests behind it. So if loads hold most of the cache and fail, the engine never responds again.
 """
 
 from collections.abc import Iterable
@@ -17,7 +17,7 @@ from ....internals.caches import has_state, page_tokens, request_pages_max
 
 @dataclass(frozen=True)
 class PageDemand:
-    """The pages of a request that has not begun to run."""
+    """The page demand of a request that has not started running."""
 
     held: int
     """The pages that it has."""
@@ -27,15 +27,15 @@ class PageDemand:
 
 @dataclass(frozen=True)
 class GroupPages:
-    """How many pages a request needs in one group of layers."""
+    """How many pages a request needs in one layer group."""
 
     page_tokens: int | None
     """`None` for a state, whose pages do not depend on the length of the prompt."""
     pages_max: int
-    """Limit of the pages of one request."""
+    """Maximum pages per request."""
 
     def pages_for(self, tokens: int) -> int:
-        """Returns the number of pages that a request needs in this group to compute a prompt of `tokens` tokens."""
+        """Returns how many pages a request needs in this group to compute a prompt with `tokens` tokens."""
         if self.page_tokens is None:
             return self.pages_max
         return min(self.pages_max, ceil(tokens / self.page_tokens))
@@ -44,7 +44,7 @@ class GroupPages:
 class LoadAdmission:
     """Keeps enough pages for any one waiting request to be computed while the others hold theirs.
 
-    Running requests do not count, because they end or are preempted. A page that several requests share counts for each.
+    Running requests do not count, because they finish or are preempted. A page that several requests share counts for each.
     """
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig) -> None:
@@ -64,7 +64,7 @@ class LoadAdmission:
 
         It may if the cache would still have enough pages to compute any waiting request, should all loads fail.
         """
-        # A single waiting request blocks no other, and can have all pages once the running requests have ended.
+        # A single waiting request blocks no other, and can have all pages once the running requests have finished.
         if not self._waiting:
             return True
         held_pages = sum(demand.held for demand in self._waiting.values())
@@ -73,9 +73,9 @@ class LoadAdmission:
         return held_pages + further_pages + self._pages_to_compute(tokens) <= self._capacity
 
     def add(self, request: str, tokens: int, pages: Iterable[list[int]]) -> None:
-        """Records that a request with a prompt of `tokens` tokens holds `pages`, by group of layers, and does not run yet.
+        """Records that a request with a prompt of `tokens` tokens holds `pages`, by layer group, and is not running yet.
 
-        This is called for every request that gets pages, because it may also wait for the load of another connector.
+        This is called for every request that gets pages, because it may also wait for another connector's load.
         """
         # Page 0 stands for a position without a page.
         held = sum(len(numbers) - numbers.count(0) for numbers in pages)
@@ -83,13 +83,13 @@ class LoadAdmission:
         self._waiting[request] = PageDemand(held, further)
 
     def is_waiting(self, request: str) -> bool:
-        """Returns whether a request has pages and has not begun to run."""
+        """Returns whether a request holds pages and has not started running."""
         return request in self._waiting
 
     def remove(self, request: str) -> bool:
-        """Stops counting the pages of a request that runs or has ended. Returns whether it was still recorded as waiting."""
+        """Stops counting a running or finished request's pages. Returns whether it was still recorded as waiting."""
         return self._waiting.pop(request, None) is not None
 
     def _pages_to_compute(self, tokens: int) -> int:
-        """Returns the number of pages in all groups with which a request computes a prompt of `tokens` tokens."""
+        """Returns how many pages a request needs across all groups to compute a prompt with `tokens` tokens."""
         return sum(group.pages_for(tokens + self._draft_tokens) for group in self._groups)

@@ -1,4 +1,4 @@
-"""Carries out the actions of the requests' load machines, and collects their loads for the workers."""
+"""Applies the actions from each request's load machine, and collects the loads for the workers."""
 
 import time
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ from .shared_loads import SharedLoads
 
 
 class LoadPlanner:
-    """The loads of one engine. It waits only for lookups and claims, for a small part of a step."""
+    """One engine's loads. The planner waits only for lookups and claims, and only for a small fraction of a step."""
 
     def __init__(
         self,
@@ -45,17 +45,18 @@ class LoadPlanner:
         self._identity = identity
         self.shared = SharedLoads(store.places)
         self._planned: list[PlannedLoad] = []
-        # The requests, also aborted ones, whose loads have not ended in all workers, and those whose loads the next plan cancels.
+        # The requests, including aborted ones, whose loads are still running in some worker, and those whose loads the next
+        # plan cancels.
         self._running: set[str] = set()
         self._cancelled: set[str] = set()
 
     @property
     def has_loads(self) -> bool:
-        """Whether a load has not ended in all workers."""
+        """Whether a load is still running in some worker."""
         return bool(self._running)
 
     def is_running(self, name: str) -> bool:
-        """Returns whether the request `name` has a load that has not ended in all workers."""
+        """Returns whether the request `name` has a load that is still running in some worker."""
         return name in self._running
 
     def decide(self, tracked: TrackedRequest, need: Need) -> int | None:
@@ -69,7 +70,7 @@ class LoadPlanner:
         return action.tokens
 
     def start(self, tracked: TrackedRequest, pages: Sequence[list[int]], tokens: int) -> None:
-        """Adds the load of `tokens` tokens to the next plan. `pages` are the request's page numbers by group of layers."""
+        """Adds the load of `tokens` tokens to the next plan. `pages` are the request's page numbers by layer group."""
         machine = tracked.load
         first = machine.summary.cached_tokens
         end = first + tokens
@@ -102,12 +103,12 @@ class LoadPlanner:
         return cancelled
 
     def finish(self, name: str) -> None:
-        """Records that the load of the request `name` has ended in all workers."""
+        """Records that all workers have finished the load for the request `name`."""
         self._running.discard(name)
         self._cancelled.discard(name)
 
     def _carry_out(self, action: Action, tracked: TrackedRequest, need: Need) -> Action:
-        """Carries out one action, and returns the next one."""
+        """Applies one action, and returns the next one."""
         machine = tracked.load
         match action:
             case StartLookup():

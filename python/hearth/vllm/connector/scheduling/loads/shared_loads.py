@@ -1,7 +1,7 @@
-"""Makes the requests of one engine load a common prefix once.
+"""Deduplicates loads, so that an engine's requests load a common prefix once.
 
-vLLM shares the pages of a prefix only after its load has ended. Until then, each further request would get pages of its own,
-and load the same blocks. So it waits for the first load, and then finds the prefix in the engine's own cache.
+vLLM shares a prefix's pages only after its load has finished. Until then, each additional request would get its own pages,
+and load the same blocks. So such a request waits for the first load, and then finds the prefix in the engine's prefix cache.
 Positions count tokens.
 """
 
@@ -25,7 +25,7 @@ class SharedLoad(NamedTuple):
 
 
 class SharedLoads:
-    """The loads in flight. A load has a deadline, so a wait for one has too."""
+    """The loads in flight. Every load has a deadline, so waiting for one is bounded too."""
 
     def __init__(self, places: SnapshotPositions) -> None:
         self._places = places
@@ -46,7 +46,7 @@ class SharedLoads:
         self._loads.setdefault(first_hash, {})[name] = SharedLoad(owner, first, end)
 
     def remove(self, owner: TrackedRequest) -> None:
-        """Forgets the load of a request, if it has one."""
+        """Forgets a request's load, if it has one."""
         name = owner.request.request_id
         first_hash = self._first_hashes.pop(name, None)
         if first_hash is None:
@@ -59,22 +59,23 @@ class SharedLoads:
         """Returns another request's running load for which `tracked` should wait, rather than load the tokens from `first` to
         `end`.
 
-        That load must begin with the same block, be at least as urgent, and not be much longer. Returns `None` without one.
+        That load must start with the same block, be at least as urgent, and not be much longer. Returns `None` if there is
+        none.
         """
         if self._has_waited_without_result(tracked, first):
             return None
         first_hash = self._hash_before(tracked, first + self._geometry.match_tokens)
         for load in self._loads.get(first_hash, {}).values():
-            # A much longer or less urgent load would end later than a load of the request's own.
+            # A much longer or less urgent load would finish later than the request's own load.
             is_short = load.end - load.first <= SHARED_LENGTH_FACTOR * (end - first)
             is_urgent = _urgency_rank(load.owner) <= _urgency_rank(tracked)
-            # An entry stays until its request ends, so its load may be over.
+            # An entry stays until its request finishes, so its load may be over.
             if is_loading(load.owner.request) and is_short and is_urgent and self._is_useful(load, tracked, end):
                 return load
         return None
 
     def wait_for(self, load: SharedLoad, tracked: TrackedRequest) -> None:
-        """Records that a request waits for `load`, and makes sure that vLLM's own cache can serve it afterwards.
+        """Records that a request waits for `load`, and makes sure that vLLM's prefix cache can serve it afterwards.
 
         vLLM caches loaded pages by itself, but keeps the windows and states at the end of the load only if it is asked to.
         """
@@ -83,11 +84,11 @@ class SharedLoads:
             keep_snapshot(load.owner.request, load.end)
 
     def end_wait(self, tracked: TrackedRequest) -> None:
-        """Forgets for which load a request has waited."""
+        """Forgets which load a request was waiting for."""
         self._awaited.pop(tracked.name, None)
 
     def _can_keep(self, owner: TrackedRequest, end: int) -> bool:
-        """Returns whether vLLM's own cache can keep all that a request has loaded up to `end`."""
+        """Returns whether vLLM's prefix cache can keep all that a request has loaded up to `end`."""
         if not self._places.groups.needs_snapshots:
             return True
         # Within a block, vLLM keeps windows and states only if that is the end of the prompt.
@@ -101,10 +102,10 @@ class SharedLoads:
         return self._have_same_prefix(load, tracked, first + self._geometry.match_tokens)
 
     def _has_waited_without_result(self, tracked: TrackedRequest, first: int) -> bool:
-        """Returns whether a request has waited for another load, which has ended without giving it any cached block.
+        """Returns whether a request has waited for another load, which has finished without giving it any cached block.
 
-        `first` is the first token that the request still lacks. Such a request does not wait again, because all loads would then
-        run one after the other.
+        `first` is the first token that the request is still missing. Such a request does not wait again, because all loads
+        would then run one after the other.
         """
         awaited = self._awaited.get(tracked.name)
         return awaited is not None and not is_loading(awaited.owner.request) and first <= awaited.first
@@ -116,12 +117,12 @@ class SharedLoads:
         if self._places.groups.needs_snapshots:
             # The load has windows and states only for its own end.
             return self._can_keep(load.owner, load.end) and load.end <= end and self._have_same_prefix(load, tracked, load.end)
-        # The two requests must have one segment's length of the load in common, or all blocks of the shorter load.
+        # The two requests must share one segment's worth of the load, or all blocks in the shorter load.
         needed_end = min(load.first + self._geometry.segment_tokens, load.end, end)
         return self._have_same_prefix(load, tracked, needed_end)
 
     def _have_same_prefix(self, load: SharedLoad, tracked: TrackedRequest, end: int) -> bool:
-        """Returns whether a request and the owner of a load have the same tokens up to `end`."""
+        """Returns whether a request and a load's owner have the same tokens up to `end`."""
         return self._hash_before(load.owner, end) == self._hash_before(tracked, end)
 
     def _hash_before(self, tracked: TrackedRequest, end: int) -> bytes:

@@ -1,7 +1,7 @@
 """Keeps the stored blocks of requests that wait in vLLM's queue. Positions count tokens.
 
-vLLM asks a connector only about the first waiting requests. Under overload, the blocks of the others would be evicted by the
-requests ahead of them. A lookup therefore marks them as used from time to time, and those of the next requests are prefetched.
+vLLM asks a connector only about the first waiting requests. Under overload, the other requests' blocks would be evicted by
+the requests ahead of them. A lookup therefore marks them as used periodically, and the next requests' blocks are prefetched.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -29,7 +29,7 @@ KEPT_REQUESTS_MAX = 256
 """Only this many of the first requests are kept, because more would evict each other."""
 PREFETCHED_REQUESTS = 4
 PARTS_PER_SECOND = 16_384
-"""Limit of the blocks that are looked up: four prompts of 128,000 tokens in eight parts."""
+"""Maximum blocks looked up per second: four 128,000-token prompts in eight parts."""
 CALL_TIMEOUT_MS = 10_000
 
 
@@ -50,7 +50,7 @@ class WaitingPrompt:
 
 
 class WaitingPrompts:
-    """The waiting requests of one engine. No method waits for the store."""
+    """One engine's waiting requests. No method waits for the store."""
 
     def __init__(self, track: Callable[["Request"], TrackedRequest]) -> None:
         """`track` returns a new state for a request, from which its keys follow."""
@@ -60,7 +60,7 @@ class WaitingPrompts:
         self._allowed_parts = 0.0
 
     def add(self, request: "Request", now: float) -> None:
-        """Records the arrival of a request."""
+        """Records a request's arrival."""
         self._prompts[request.request_id] = WaitingPrompt(request, now, now + PAUSE_SECONDS_MIN)
 
     def postpone(self, name: str, now: float) -> None:
@@ -69,11 +69,11 @@ class WaitingPrompts:
             prompt.began = now
 
     def remove(self, name: str) -> None:
-        """Records that a request has received pages, or has ended."""
+        """Records that a request has received pages, or has finished."""
         self._prompts.pop(name, None)
 
     def attend(self, store: EngineStore, now: float) -> None:
-        """Starts and continues the refreshes that are due, from the first request in line on."""
+        """Starts and continues the refreshes that are due, in queue order."""
         if not self._prompts or now < self._checked_at + CHECK_SECONDS:
             return
         self._allowed_parts = min(PARTS_PER_SECOND, self._allowed_parts + PARTS_PER_SECOND * (now - self._checked_at))
@@ -102,13 +102,13 @@ class WaitingPrompts:
         keys = store.transfers.segment_keys(tracked, 0, ceil(last / store.geometry.segment_tokens))
         statuses = yield from self._keep(store.segments, keys, prompt)
 
-        # Each refresh searches for a later snapshot, because that of the previous turn may be stored only by now.
+        # Each refresh searches for a later snapshot, because the previous turn's snapshot may have been stored only just now.
         stored_end = StoredPrompt(0, last, store.places, statuses).stored_end()
         if store.shape.groups.needs_snapshots:
             ends = store.geometry.matches(prompt.snapshot_end, min(last, stored_end + store.geometry.segment_tokens))
         else:
             ends = store.geometry.matches_in_segment(stored_end, last)
-        # The search is no use of the snapshots, which would keep those of all earlier turns.
+        # The search does not count as a use, because that would keep all earlier turns' snapshots.
         search = LookupChain(store.first_parts, store.transfers.snapshot_keys(tracked, ends), is_use=False)
         statuses = yield from self._look_up(search)
         stored_ends = [end for end, status in zip(ends, statuses, strict=True) if status in TIERS_FASTEST_FIRST]

@@ -8,7 +8,7 @@ from .stored_prompt import StoredPrompt
 
 
 class Need(NamedTuple):
-    """What a request lacks when vLLM asks about it: the tokens from `first` to `last`."""
+    """The tokens that a request is missing when vLLM asks about it, from `first` to `last`."""
 
     first: int
     last: int
@@ -18,12 +18,12 @@ class Need(NamedTuple):
 
 @dataclass(frozen=True)
 class StartLookup:
-    """Look up the tokens of the `Need`, and call `record_lookup`."""
+    """Look up the tokens in the `Need`, and call `record_lookup`."""
 
 
 @dataclass(frozen=True)
 class StartSecondRound:
-    """Look up all parts of the snapshots at `ends`, and call `record_lookup`."""
+    """Look up all snapshot parts at `ends`, and call `record_lookup`."""
 
     ends: Sequence[int]
 
@@ -52,7 +52,7 @@ class CheckObstacles:
 
 @dataclass(frozen=True)
 class ReportMatch:
-    """Tell vLLM to load this many tokens, or with `None` to ask again in a later step."""
+    """Report to vLLM how many tokens to load, or `None` to make it ask again in a later step."""
 
     tokens: int | None
 
@@ -63,7 +63,7 @@ COMPUTE = ReportMatch(0)
 
 
 class LookupResult(NamedTuple):
-    """What the store has of a prompt, and where the request would continue without a load."""
+    """How much of a prompt is stored, and where the request would continue without a load."""
 
     found: StoredPrompt
     own_end: int

@@ -35,7 +35,7 @@ class Backoff:
     """The time for which an engine avoids an operation. It doubles as long as the operation keeps failing."""
 
     until: float = 0
-    """End of the current pause."""
+    """When the current pause ends."""
     _seconds: float = 0
 
     def record_failure(self, now: float) -> None:
@@ -55,11 +55,11 @@ class Backoff:
 
 @dataclass
 class ComputeSpeed:
-    """The time to compute the tokens of prompts, fitted to the steps of the engine: `seconds = a * tokens + b * pairs`,
-    where a pair is a token and one that it attends to.
+    """Prefill time, fitted to the engine's steps: `seconds = a * tokens + b * pairs`, where a pair is a token and one that it
+    attends to.
     """
 
-    # Decayed sums of the products of tokens, pairs and seconds, for the least squares.
+    # Decayed sums of the products of tokens, pairs and seconds, for the least-squares fit.
     _tokens_squared: float = 0
     _pairs_squared: float = 0
     _tokens_pairs: float = 0
@@ -67,7 +67,7 @@ class ComputeSpeed:
     _pairs_seconds: float = 0
 
     def record(self, tokens: int, pairs: int, seconds: float) -> None:
-        """Adds a step to the fit, which has computed `tokens` tokens with `pairs` pairs of attention in `seconds`."""
+        """Adds a step that computed `tokens` tokens with `pairs` attention pairs in `seconds` to the fit."""
         self._tokens_squared = STEP_DECAY * self._tokens_squared + tokens * tokens
         self._pairs_squared = STEP_DECAY * self._pairs_squared + pairs * pairs
         self._tokens_pairs = STEP_DECAY * self._tokens_pairs + tokens * pairs
@@ -75,7 +75,7 @@ class ComputeSpeed:
         self._pairs_seconds = STEP_DECAY * self._pairs_seconds + pairs * seconds
 
     def seconds(self, first: int, last: int) -> float | None:
-        """Estimates the time to compute the tokens from `first` to `last` of a prompt; `None` until a step has been measured."""
+        """Estimates the time to compute the prompt tokens from `first` to `last`; `None` until a step has been measured."""
         if self._tokens_squared == 0:
             return None
         tokens = last - first
@@ -98,31 +98,31 @@ class ComputeSpeed:
 
 
 def count_pairs(first: int, last: int) -> int:
-    """Returns the number of pairs of a token and one that it attends to, for the tokens from `first` to `last` of a prompt."""
+    """Returns the number of (token, attended token) pairs for the prompt tokens from `first` to `last`."""
     return (last - first) * (first + last + 1) // 2
 
 
 @dataclass
 class TierSpeed:
-    """The time to load tokens from a tier: decayed sums of the durations of loads and of their tokens."""
+    """The time to load tokens from a tier, as decayed sums of load durations and token counts."""
 
     seconds: float = 0
     tokens: float = 0
     late_at: float | None = None
-    """The end of the first load that was slower than computing since the last fast one; `None` if the last load was fast."""
+    """Finish time of the first load since the last fast one that was slower than computing; `None` if the last load was fast."""
     retries: Backoff = field(default_factory=Backoff)
     """The pause after which the tier is tried again while it is too slow."""
 
     @property
     def token_seconds(self) -> float:
-        """The time for a token; 0 if it is unknown."""
+        """The load time per token; 0 if it is unknown."""
         # A tier that seems to cost no time is chosen for loads, and these measure it.
         return self.seconds / self.tokens if self.tokens else 0
 
 
 @dataclass
 class LoadCost:
-    """Compares the time to load the tokens of a prompt with the time to compute them."""
+    """Compares the time to load prompt tokens with the time to compute them."""
 
     compute: ComputeSpeed = field(default_factory=ComputeSpeed)
     _slow_lookups: Backoff = field(default_factory=Backoff)
@@ -130,16 +130,16 @@ class LoadCost:
     _tiers: dict[str, TierSpeed] = field(default_factory=dict)
 
     def record_load(self, tier: str, tokens: int, seconds: float, compute_token_seconds: float | None, now: float) -> None:
-        """Updates the measured speed of a tier with a load that has delivered `tokens` tokens in `seconds`.
+        """Updates a tier's measured speed with a load that has delivered `tokens` tokens in `seconds`.
 
         `tier` is the slowest tier that had one of the tokens. `compute_token_seconds` is the time to compute one token instead,
         if it is known. A load is *late* if it was slower than computing, or if that time is unknown.
 
-        One stall must not make a tier seem slow. So a late load counts only if it began after the end of an earlier late load,
-        with no fast one in between. The first fast load after a late one erases the earlier measurements.
+        One stall must not make a tier seem slow. So a late load counts only if it started after an earlier late load
+        finished, with no fast one in between. The first fast load after a late one erases the earlier measurements.
         """
         speed = self._tiers.setdefault(tier, TierSpeed())
-        # The duration of a small load shows the latency of the store, and would understate its bandwidth.
+        # A small load's duration reflects the store's latency, and would understate its bandwidth.
         tokens = max(tokens, LOAD_TOKENS_MIN)
         is_late = compute_token_seconds is None or seconds > compute_token_seconds * tokens
         if is_late:
@@ -189,14 +189,15 @@ class LoadCost:
         return LOOKUP_SHARE * compute_seconds
 
     def choose_load_end(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
-        """Returns the token at which a load from token `first` on should end to save the most time; `first` if no load saves any.
+        """Returns the token at which a load from token `first` on should end to save the most time; `first` if no load saves
+        any.
 
-        `runs` describes the stored tokens, as the end and the tier of each run of tokens on one tier. `ends` are the positions at
-        which the request can continue after a load, in ascending order, up to the end of the last run. Later tokens take longer
-        to compute, so only the last of `ends` within a run can be the best.
+        `runs` describes the stored tokens, as an end position and a tier for each token run. `ends` are the positions at
+        which the request can continue after a load, in ascending order, up to the end of the last run. Later tokens take
+        longer to compute, so only the last of `ends` within a run can be the best.
 
         If a tier that was too slow is due for another measurement, the result is later than the best end, so that the load
-        includes some of the tokens that it would otherwise leave out.
+        includes some tokens that it would otherwise leave out.
         """
         best_end = first
         best_saved_seconds = 0.0

@@ -2,9 +2,9 @@
 
     NotStarted -> LookingUp -> LookingUpSnapshots -> WaitingForClaim -> Decided -> Loading -> Loaded
 
-From `Decided`, a request may also go to `WaitingForOtherLoad` or `WaitingForPages` and back, or to `Computing`.
-A state is skipped if there is nothing to wait for. `ask` and the methods that receive the result of an action return the next
-`Action`, which the caller carries out until it gets an `ReportMatch`.
+From `Decided`, a request may also go to `WaitingForOtherLoad` or `WaitingForPages` and back, or to `Computing`. A state is
+skipped if there is nothing to wait for. `ask` and the methods that receive an action's result return the next `Action`, which
+the caller applies until it gets a `ReportMatch`.
 """
 
 from dataclasses import dataclass
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class LoadRules:
-    """What the machines of one engine share."""
+    """State shared by all load machines in one engine."""
 
     cost: LoadCost
     steps: EngineSteps
@@ -63,12 +63,12 @@ class LoadRules:
 
 @dataclass
 class LoadSummary:
-    """What the saves and the reports of a request need to know about its start."""
+    """What a request's saves and reports need to know about its start."""
 
     cached_tokens: int = 0
-    """Tokens in vLLM's own cache, rounded down to whole blocks."""
+    """Tokens in vLLM's prefix cache, rounded down to whole blocks."""
     own_hit_end: int = 0
-    """End of the hit in that cache when the load was chosen, which may lie within a block."""
+    """End of the prefix cache hit when the load was chosen. It may lie within a block."""
     causes: CauseEnds = ()
     """Why the request computes tokens that may be stored."""
     branch: int = 0
@@ -76,7 +76,7 @@ class LoadSummary:
 
 
 class LoadMachine:
-    """The load of one request. A request that vLLM preempts passes through the states again."""
+    """One request's load. A request that vLLM preempts passes through the states again."""
 
     def __init__(self, rules: LoadRules) -> None:
         self.state: LoadState = NotStarted()
@@ -94,7 +94,7 @@ class LoadMachine:
 
     @property
     def waits_for_others(self) -> bool:
-        """Whether the lookup has ended, and the request waits for another request or engine."""
+        """Whether the lookup has finished, and the request waits for another request or engine."""
         return isinstance(self.state, WaitingForClaim | WaitingForOtherLoad | WaitingForPages)
 
     @property
@@ -110,7 +110,7 @@ class LoadMachine:
 
     def ask(self, need: Need, now: float) -> Action:
         """Returns the first action for a waiting request."""
-        # A lookup is of no use if vLLM has since evicted earlier blocks from its own cache.
+        # A lookup is useless if vLLM has since evicted earlier blocks from its prefix cache.
         match self.state:
             case Failed():
                 return COMPUTE
@@ -124,7 +124,7 @@ class LoadMachine:
         return StartLookup()
 
     def record_lookup(self, need: Need, result: LookupResult | None, now: float) -> Action:
-        """Receives the result of the current round of the lookup; `None` if it is still running."""
+        """Receives the current lookup round's result; `None` if the round is still running."""
         state = self.state
         assert isinstance(state, LookingUp | LookingUpSnapshots), "only these states have a lookup"
         first_round = state if isinstance(state, LookingUp) else state.first_round
@@ -144,13 +144,13 @@ class LoadMachine:
             self.state = LookingUpSnapshots(state, result.found, result.own_end)
             return StartSecondRound(ends)
 
-        # If a step has run since the lookup began, the wait includes that step and does not show the speed of the store.
+        # If a step has run since the lookup started, the wait includes that step and does not show the store's speed.
         if first_round.step_count == self._rules.steps.count:
             self._rules.cost.record_lookup(waited_seconds, need.first, need.last, now)
         return self._claim(need, result.found, result.own_end, now)
 
     def record_claim(self, need: Need, result: ClaimResult | None, now: float) -> Action:
-        """Receives the result of the claim; `None` if the request may not start yet."""
+        """Receives the claim result; `None` if the request may not start yet."""
         state = self.state
         assert isinstance(state, WaitingForClaim), "only this state has a claim"
         if result is None:
@@ -194,25 +194,25 @@ class LoadMachine:
 
     @property
     def found(self) -> StoredPrompt:
-        """The lookup on which the last answer rests."""
+        """The lookup on which the last decision is based."""
         assert isinstance(self.state, Decided), "vLLM loads only tokens that it was offered"
         return self.state.choice.found
 
     def record_measurement(self, measurement: "LoadMeasurement") -> None:
-        """Records the duration of the load in one worker."""
+        """Records the load's duration in one worker."""
         if isinstance(self.state, Loading):
             self.state.measured.append(measurement)
 
     def record_invalid_pages(self, pages: set[int]) -> None:
-        """Records the pages that a worker could not load, for a model with one group of layers.
+        """Records the pages that a worker could not load, for a model with one layer group.
 
-        The load ends only with the report of the last worker, possibly several steps later.
+        The load finishes only with the last worker's report, possibly several steps later.
         """
         if isinstance(self.state, Loading) and any(not pages.isdisjoint(each.pages[0]) for each in self.state.transfers):
             self.state.has_failed = True
 
     def finish_load(self, now: float, *, has_failed: bool) -> None:
-        """Records that the load has ended in all workers, and updates the measured speed of its tier."""
+        """Records that the load has finished in all workers, and updates its tier's measured speed."""
         load = self.state
         # The load may be that of another connector.
         if not isinstance(load, Loading):
@@ -230,7 +230,9 @@ class LoadMachine:
         self._rules.cost.record_load(load.tier, tokens, seconds, compute_token_seconds, now)
 
     def fail(self) -> None:
-        """Records that the awaited load of another request has failed. A load of its own would probably fail too."""
+        """Records that another request's load, which this request waited for, has failed. A separate load would probably fail
+        too.
+        """
         self.state = Failed()
 
     def forget_waits(self) -> None:
@@ -239,11 +241,11 @@ class LoadMachine:
             self.state = NotStarted()
 
     def restart(self) -> None:
-        """Lets the request begin again with a lookup, after a reset has taken the pages of its load."""
+        """Restarts the request from its lookup, after a reset has freed the pages for its load."""
         self.state = NotStarted()
 
     def _claim(self, need: Need, found: StoredPrompt, own_end: int, now: float) -> Action:
-        """Continues after the lookup has ended."""
+        """Continues after the lookup has finished."""
         loadable_end = _loadable_end(found, own_end)
         # If the stored segments reach well beyond the last snapshot, the request saves a snapshot at their end.
         if found.places.groups.needs_snapshots and is_branch(loadable_end, found.stored_end()):

@@ -1,4 +1,4 @@
-"""The states of `LoadMachine`, in the order in which a request passes through them. Positions count tokens."""
+"""The `LoadMachine` states, in the order in which a request passes through them. Positions count tokens."""
 
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Choice(NamedTuple):
-    """The end of the load that saves the most time, and the lookup on which it rests."""
+    """The load end that saves the most time, and the lookup on which it is based."""
 
     found: StoredPrompt
     end: int
@@ -24,7 +24,7 @@ class NotStarted:
 
 @dataclass(frozen=True)
 class LookingUp:
-    """It waits for the first round of the lookup of its tokens from `first` on."""
+    """The request waits for the first lookup round, which covers its tokens from `first` on."""
 
     first: int
     began: float
@@ -34,7 +34,7 @@ class LookingUp:
 
 @dataclass(frozen=True)
 class LookingUpSnapshots:
-    """It waits for the second round, which covers all parts of the snapshots at which its load could end."""
+    """The request waits for the second lookup round, which covers all parts of the snapshots at which its load could end."""
 
     first_round: LookingUp
     found: StoredPrompt
@@ -43,7 +43,7 @@ class LookingUpSnapshots:
 
 @dataclass(frozen=True)
 class WaitingForClaim:
-    """It waits for the right to compute the missing blocks, or for the engine that computes them."""
+    """The request waits for the right to compute the missing blocks, or for the engine that computes them."""
 
     found: StoredPrompt
     own_end: int
@@ -52,14 +52,14 @@ class WaitingForClaim:
 
 @dataclass(frozen=True)
 class WaitingForOtherLoad:
-    """Another request of this engine loads the same blocks, which this one will then find in vLLM's own cache."""
+    """Another request in this engine is loading the same blocks, which this request will then find in vLLM's prefix cache."""
 
     choice: Choice
 
 
 @dataclass(frozen=True)
 class WaitingForPages:
-    """With its load, the engine might lack the pages to compute the prompts of failed loads."""
+    """The request waits for pages: with its load, the engine might not have enough to compute the prompts whose loads fail."""
 
     choice: Choice
 
@@ -83,13 +83,13 @@ class Loading:
     compute_seconds: float | None
     """The time to compute the tokens instead, if it is known."""
     measured: list["LoadMeasurement"] = field(default_factory=list)
-    """The results of the workers in which the load has ended."""
+    """Results from the workers in which the load has finished."""
     has_failed: bool = False
 
 
 @dataclass(frozen=True)
 class Loaded:
-    """The load has ended in all workers. After a failure, the request keeps the tokens before the first missing one."""
+    """The load has finished in all workers. After a failure, the request keeps the tokens before the first missing one."""
 
     end: int
     has_failed: bool
@@ -97,12 +97,14 @@ class Loaded:
 
 @dataclass(frozen=True)
 class Computing:
-    """It has pages, and needs no load."""
+    """The request has pages, and needs no load."""
 
 
 @dataclass(frozen=True)
 class Failed:
-    """Its load has failed, or one for which it has waited. It loads nothing more, because it would risk a second deadline."""
+    """The request's load has failed, or a load that it waited for. It loads nothing more, because it could miss a second
+    deadline.
+    """
 
 
 LoadState = (

@@ -1,8 +1,9 @@
-"""The state machine that decides which saves of one request are due. Pure. Positions count tokens.
+"""The state machine that decides which of a request's saves are due. Pure. Positions count tokens.
 
     Waiting -> Saving <-> Preempted
 
-Any state may become `Stale`. That ends only when vLLM lets the request wait again, and its own cache is no longer stale.
+Any state may become `Stale`. The request leaves that state only when vLLM queues it again, and the prefix cache is no longer
+stale.
 """
 
 from dataclasses import dataclass
@@ -23,7 +24,7 @@ class Waiting:
 
 @dataclass(frozen=True)
 class Saving:
-    """It runs, and saves each segment and snapshot in the step that computes it."""
+    """The request runs, and saves each segment and snapshot in the step that computes it."""
 
     segments: SaveQueue
     snapshots: SnapshotQueue
@@ -32,37 +33,37 @@ class Saving:
 
 @dataclass(frozen=True)
 class Preempted:
-    """It waits again. It will not repeat the saves of its segments, but will choose its snapshots from its new start."""
+    """The request is waiting again. It will not save its segments again, but will choose its snapshots from its new start."""
 
     segments: SaveQueue
 
 
 @dataclass(frozen=True)
 class Stale:
-    """Its pages may depend on earlier weights, on NaN or on another connector. It neither loads nor saves."""
+    """The request's pages may depend on earlier weights, on NaN or on another connector. It neither loads nor saves."""
 
 
 SaveState = Waiting | Saving | Preempted | Stale
 
 
 class DueSaves(NamedTuple):
-    """The saves of one step."""
+    """One step's saves."""
 
     segment_runs: list[tuple[int, int]]
-    """The start and the end of each run, as positions of segments in the prompt."""
+    """Each run's start and end, as segment positions in the prompt."""
     snapshot_ends: list[int]
     """In descending order."""
 
 
 class SaveMachine:
-    """The saves of one request."""
+    """One request's saves."""
 
     def __init__(self) -> None:
         self.state: SaveState = Waiting()
         self.last_snapshot = 0
         """The position of the last snapshot that the request has saved; 0 if there is none."""
         self.cached_branch: int | None = None
-        """For a model with states: the position at which the prompt leaves vLLM's own cache, or 0."""
+        """For a model with states: the position at which the prompt diverges from vLLM's prefix cache, or 0."""
 
     @property
     def is_stale(self) -> bool:
@@ -71,11 +72,11 @@ class SaveMachine:
 
     @property
     def skipped(self) -> dict[int, int]:
-        """The start of each run of segments that wait for staging memory, by its end."""
+        """The segment runs that wait for staging memory, as a map from each run's end to its start."""
         return self.state.segments.skipped if isinstance(self.state, Saving | Preempted) else {}
 
     def record_waiting(self, *, is_stale: bool, is_early: bool) -> None:
-        """Records that the request has no pages. `is_stale` is whether it may get stale ones from vLLM's own cache."""
+        """Records that the request has no pages. `is_stale` is whether it may get stale ones from vLLM's prefix cache."""
         if is_stale:
             self.state = Stale()
         elif isinstance(self.state, Waiting | Stale):
@@ -95,7 +96,7 @@ class SaveMachine:
         self.state = Saving(segments, snapshots, segment_tokens)
 
     def take_due(self, end: int, retried_segments_max: int) -> DueSaves:
-        """Takes the saves of a step after which `end` tokens are computed and have keys.
+        """Takes the saves for a step after which `end` tokens are computed and have keys.
 
         They include up to `retried_segments_max` segments that the workers have skipped earlier.
         """
@@ -107,7 +108,7 @@ class SaveMachine:
 
     @property
     def next_snapshot(self) -> float:
-        """The position of the next snapshot; infinite if there is none."""
+        """The next snapshot position; infinite if there is none."""
         return self._saving.snapshots.next_position
 
     @property
@@ -128,7 +129,7 @@ class SaveMachine:
         self.state = Stale()
 
     def restart(self) -> None:
-        """Forgets the saves so far, because the keys of the request have changed."""
+        """Forgets the saves so far, because the request's keys have changed."""
         self.state = Waiting()
 
     @property

@@ -1,22 +1,22 @@
-"""Order in which the segments of a request are saved. Pure."""
+"""The order in which a request's segments are saved. Pure."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass
 class SaveQueue:
-    """The segments of one request to save. Each is passed to the workers once it is computed, and again if a worker had
-    no staging memory for it.
+    """One request's segments to save. Each is passed to the workers once it is computed, and again if a worker had no staging
+    memory for it.
     """
 
     end: int
     """End of the segments that were passed to the workers or that the engine had before."""
     skipped: dict[int, int] = field(default_factory=dict)
-    """The start of each run of skipped segments, by its end."""
+    """The skipped segment runs, as a map from each run's end to its start."""
 
     def take(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
-        """Takes the runs of segments to save in a step after which `computed` segments are computed. Returns the start and the
-        end of each run.
+        """Takes the segment runs to save in a step after which `computed` segments are computed. Returns each run's start and
+        end.
 
         Up to `retried_segments_max` skipped segments come first. New segments follow only if no skipped ones remain, because a
         segment is useless without those before it.
@@ -44,7 +44,7 @@ class SaveQueue:
     def _take_skipped(self, computed: int, retried_segments_max: int) -> list[tuple[int, int]]:
         """Removes up to `retried_segments_max` skipped segments from the queue, the earliest first.
 
-        Returns the start and the end of each run. Only runs within the first `computed` segments are taken.
+        Returns each run's start and end. Only runs within the first `computed` segments are taken.
         """
         runs = []
         for end, first in sorted(self.skipped.items()):

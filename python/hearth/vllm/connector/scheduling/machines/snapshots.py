@@ -1,8 +1,8 @@
 """The positions at which a request saves snapshots (docs/internals/snapshots.md). Pure. Positions count tokens.
 
-Every model has a snapshot at the end of a prompt, where the next turn continues (INV-REUSE). A model with windows or states
-can continue nowhere else, so it also has one where a prompt leaves a stored prompt, and at the end of each range that the caller
-has marked. Snapshots of windows at a fixed interval limit the loss of a prompt that branches anywhere else.
+Every model has an end-of-prompt snapshot, where the next turn continues (INV-REUSE). A model with windows or states can
+continue nowhere else, so it also has one where a prompt diverges from a stored prompt, and at the end of each range that the
+caller has marked. Periodic window snapshots limit the loss for a prompt that branches anywhere else.
 """
 
 from bisect import bisect_left
@@ -21,15 +21,16 @@ if TYPE_CHECKING:
 INTERVAL_BYTES_FACTOR = 4
 """The segments between two periodic snapshots have this many times the bytes of one snapshot."""
 BRANCH_TOKENS_MIN = 1_024
-"""The distance from the previous snapshot from which a prompt always gets a snapshot where it leaves the stored segments.
-A closer position gets one only if that doubles the loaded tokens. Most close positions are the end of the previous answer,
-where no other prompt continues."""
+"""A prompt that diverges from the stored segments at least this far from the previous snapshot always gets a snapshot there.
+A closer position gets one only if that doubles the loaded tokens. Most close positions are the end of the previous
+response, where no other prompt continues.
+"""
 LOST_TOKENS_MAX = 64
-"""Limit of the tokens of a prompt that its engine would reuse in the next turn, and that another engine cannot load."""
+"""Maximum prompt tokens that the same engine would reuse in the next turn, but that another engine cannot load."""
 GENERATION_PROMPT_TOKENS = 8
-"""The next turn may lack this many of a prompt's last tokens, because chat templates remove the start of the reasoning."""
+"""The next turn may omit this many of a prompt's last tokens, because chat templates remove the start of the reasoning."""
 SUPERSEDED_POSITIONS_MAX = 512
-"""Limit of the positions at which a finished request looks for the ends of earlier turns."""
+"""Maximum positions at which a finished request looks for earlier turns' snapshots."""
 
 
 class SupersededEnds(NamedTuple):
@@ -42,18 +43,19 @@ class SupersededEnds(NamedTuple):
 
 @dataclass(frozen=True)
 class SnapshotPositions:
-    """Chooses the positions of the snapshots of one engine."""
+    """Chooses one engine's snapshot positions."""
 
     geometry: BlockGeometry
     groups: LayerGroups
     dropped_tokens: int
-    """The tokens at the end of a prefix that the engine computes again because of speculative decoding."""
+    """The trailing prefix tokens that the engine recomputes because of speculative decoding."""
     interval_tokens: int
     """Distance between the periodic snapshots of windows."""
     due_tokens: int = 0
-    """The tokens whose segments weigh as much as one snapshot with states; 0 for a model without states.
+    """The token count whose segments are as large as one snapshot with states; 0 for a model without states.
 
-    The first end of a prompt after each multiple of this number is written to a drive immediately."""
+    The first end-of-prompt snapshot after each multiple of this number is written to a drive immediately.
+    """
 
     def prompt_end(self, request: "Request") -> int:
         """Returns the position from which both a repetition of a request's prompt and its next turn can continue."""
@@ -68,10 +70,10 @@ class SnapshotPositions:
         return position % self.geometry.segment_tokens != 0
 
     def choose(self, request: "Request", start: int, hints: Hints, branches: Iterable[int]) -> "SnapshotQueue":
-        """Returns the snapshots of a request that computes its tokens from `start` on.
+        """Returns the snapshots for a request that computes its tokens from `start` on.
 
-        `branches` are the positions at which its prompt leaves other prompts. For a model with states, the queue has the
-        positions at which vLLM is to keep a state. It lacks the end of the prompt, whose state vLLM always keeps.
+        `branches` are the positions at which its prompt diverges from other prompts. For a model with states, the queue has
+        the positions at which vLLM is to keep a state. It omits the end of the prompt, whose state vLLM always keeps.
         """
         ends = self._prompt_ends(request)
         if not self.groups.needs_snapshots:
@@ -87,7 +89,7 @@ class SnapshotPositions:
         return SnapshotQueue(start, [*branches, *marked_ends, *ends_in_answer])
 
     def kind_of(self, start: int, end: int, hints: Hints) -> BlockKind:
-        """Returns when nodes write the snapshot at `end` of a request that has continued at `start`."""
+        """Returns when nodes write the snapshot at `end` for a request that has continued at `start`."""
         if not self._unshared([end], hints):
             return "segment"
         return "due snapshot" if start < self._last_due_multiple(end) else "transient snapshot"
@@ -119,7 +121,7 @@ class SnapshotPositions:
         tokens = request.num_tokens - self.dropped_tokens
         later_ends = [round_down(tokens, self.geometry.match_tokens)]
         if not self.groups.windows:
-            # vLLM also reuses the prompt's last block if the answer completes it, but keeps no windows there.
+            # vLLM also reuses the prompt's last block if the response completes it, but keeps no windows there.
             later_ends.append(ceil(tokens / self.geometry.block_tokens) * self.geometry.block_tokens)
 
         ends = [self.prompt_end(request)]
@@ -173,7 +175,7 @@ def count_interval_tokens(window_bytes: int, block_bytes: int, geometry: BlockGe
     """Returns the distance between periodic snapshots, which is a whole number of segments.
 
     The distance makes the segments between two snapshots `INTERVAL_BYTES_FACTOR` times as large as one snapshot.
-    `window_bytes` is the size of all windows in a snapshot, and `block_bytes` that of one block in a segment.
+    `window_bytes` is the size of all windows in a snapshot, and `block_bytes` the size of one block in a segment.
     """
     segment_bytes = geometry.segment_blocks * block_bytes
     snapshot_bytes = window_bytes
@@ -183,9 +185,9 @@ def count_interval_tokens(window_bytes: int, block_bytes: int, geometry: BlockGe
 
 
 def count_due_tokens(state_bytes: int, block_bytes: int, geometry: BlockGeometry) -> int:
-    """Returns the number of tokens whose segments have as many bytes as a snapshot with its tail.
+    """Returns the token count whose segments have as many bytes as a snapshot with its tail.
 
-    `state_bytes` is the size of all states and windows in a snapshot, and `block_bytes` that of one block in a segment.
+    `state_bytes` is the size of all states and windows in a snapshot, and `block_bytes` the size of one block in a segment.
     """
     tail_tokens = geometry.segment_tokens if geometry.has_tails else 0
     return ceil(state_bytes * geometry.block_tokens / block_bytes) + tail_tokens
@@ -194,8 +196,8 @@ def count_due_tokens(state_bytes: int, block_bytes: int, geometry: BlockGeometry
 def is_branch(snapshot_end: int, stored_end: int) -> bool:
     """Returns whether a request should save an additional snapshot at `stored_end`.
 
-    Hearth has the segments of the prompt up to `stored_end`, but its last snapshot is at `snapshot_end`, so the tokens in
-    between cannot be loaded. The new snapshot is worth its size if it doubles the loadable tokens, or adds at least
+    Hearth has the prompt's segments up to `stored_end`, but its last snapshot is at `snapshot_end`, so the tokens in between
+    cannot be loaded. The new snapshot is worth its size if it doubles the loadable tokens, or adds at least
     `BRANCH_TOKENS_MIN`.
     """
     gained_tokens = stored_end - snapshot_end

@@ -1,4 +1,4 @@
-"""The steps of the engine: their requests, their durations, and the time for which its scheduler may wait in each. Pure.
+"""Engine steps: their requests, their durations, and how long the scheduler may wait in each. Pure.
 
 A request whose lookup or claim has no result yet misses the step that is being planned. Both usually take much less time
 than a step, so the scheduler waits briefly for them (docs/internals/adapters.md).
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from vllm.v1.core.sched.output import SchedulerOutput
 
 STEPS_MAX = 8
-"""Limit of steps without an output, and of remembered durations. An engine plans two steps at a time."""
+"""Maximum steps without an output, and maximum remembered durations. An engine plans two steps at a time."""
 IDLE_SECONDS = 0.005
 """Longest wait in a step of an engine without running requests. Without a wait, it would poll all the time."""
 WAIT_SHARE = 0.05
@@ -28,7 +28,7 @@ WAIT_SECONDS_MAX = 0.02
 
 @dataclass(frozen=True)
 class Step:
-    """The work of a step. A pair is a token and one that it attends to."""
+    """The work in one step. A pair is a token and one that it attends to."""
 
     planned_at: float
     tokens: int
@@ -40,7 +40,7 @@ class Step:
 class ScheduledRequests:
     """The tokens that one step computes. The lists have one element for each request.
 
-    The methods iterate with built-in functions, because a loop over the hundreds of requests would take a millisecond.
+    The methods iterate with built-in functions, because a loop over hundreds of requests would take a millisecond.
     """
 
     names: list[str]
@@ -50,7 +50,7 @@ class ScheduledRequests:
 
     @classmethod
     def of_step(cls, output: "SchedulerOutput") -> Self:
-        """Lists the running requests of a step, and then the new ones."""
+        """Lists a step's running requests, and then its new ones."""
         running = output.scheduled_cached_reqs
         names = list(running.req_ids)
         first_tokens = list(running.num_computed_tokens)
@@ -62,7 +62,7 @@ class ScheduledRequests:
         return cls(names, first_tokens, token_counts, end_tokens)
 
     def count_pairs(self, step_tokens: int) -> int:
-        """Returns the attention work of the step: the number of pairs of a computed token and a token that it attends to.
+        """Returns the step's attention work: the number of (computed token, attended token) pairs.
 
         This is the sum of `load_cost.count_pairs`, `count * (first + end + 1) // 2`, over all requests. `step_tokens` is the sum
         of their counts.
@@ -82,7 +82,7 @@ class ScheduledRequests:
 
 
 class EngineSteps:
-    """The planned steps whose output has not arrived, and the durations of the last finished steps. Times are those of
+    """The planned steps whose output has not arrived, and the durations of the last finished steps. Times come from
     `time.monotonic`.
     """
 
@@ -107,7 +107,7 @@ class EngineSteps:
             self._steps.append(step)
 
     def finish(self, now: float) -> tuple[Step, float] | None:
-        """Records that the output of a step has arrived. Outputs arrive in order, so it is that of the oldest planned step.
+        """Records that a step's output has arrived. Outputs arrive in order, so it belongs to the oldest planned step.
 
         Returns that step and its duration in seconds; `None` if no step with tokens is waiting for its output.
         """
@@ -117,7 +117,7 @@ class EngineSteps:
             return None
 
         step = self._steps.popleft()
-        # vLLM plans a step while the previous one runs, so a step begins no earlier than the previous output.
+        # vLLM plans a step while the previous one runs, so a step starts no earlier than the previous output.
         began = max(step.planned_at, previous_output_at)
         seconds = now - began
         self._durations.append(seconds)
@@ -127,7 +127,7 @@ class EngineSteps:
     def shortest_seconds(self) -> float:
         """The least time that a request loses if it misses the step that is being planned.
 
-        That is the duration of the shortest recent step, or 0 if no request runs.
+        That is the shortest recent step's duration, or 0 if no request runs.
         """
         return 0 if self.is_idle else min(self._durations, default=0)
 

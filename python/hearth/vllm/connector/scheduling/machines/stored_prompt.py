@@ -1,4 +1,4 @@
-"""What a lookup has found of a prompt, and where a load could therefore end. Pure. Positions count tokens."""
+"""How much of a prompt a lookup has found, and where a load could therefore end. Pure. Positions count tokens."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -10,11 +10,11 @@ from ...geometry import round_down
 from .snapshots import SnapshotPositions
 
 SNAPSHOTS_MAX = 8
-"""Number of a prompt's last snapshots of which all parts are looked up."""
+"""Number of trailing snapshots in a prompt for which all parts are looked up."""
 
 
 class TokenRun(NamedTuple):
-    """Consecutive tokens with the same result of a lookup. They start at the end of the previous run."""
+    """Consecutive tokens with the same lookup result. They start where the previous run ends."""
 
     end: int
     outcome: str
@@ -23,7 +23,7 @@ class TokenRun(NamedTuple):
 
 @dataclass(frozen=True)
 class StoredPrompt:
-    """The result of a lookup of the tokens from `first` to `last`. A status is a tier, or the reason why nothing was found."""
+    """The lookup result for the tokens from `first` to `last`. A status is a tier, or the reason why nothing was found."""
 
     first: int
     last: int
@@ -34,7 +34,7 @@ class StoredPrompt:
     """The positions of the snapshots that were looked up, in ascending order."""
     snapshot_statuses: Sequence[str] = ()
     has_further_parts: bool = False
-    """Whether the lookup has covered only the first of several parts of each snapshot."""
+    """Whether snapshots have several parts and the lookup has covered only the first."""
 
     def runs(self) -> list[TokenRun]:
         """Returns the results for the segments, combined into runs of consecutive tokens with the same status."""
@@ -50,7 +50,7 @@ class StoredPrompt:
         return list(takewhile(lambda run: run.outcome in TIERS_FASTEST_FIRST, self.runs()))
 
     def stored_end(self) -> int:
-        """Returns the position at which the first missing segment begins, or else the end of the last segment."""
+        """Returns the position at which the first missing segment starts, or else the end of the last segment."""
         runs = self.stored_runs()
         return runs[-1].end if runs else self._segments_start()
 
@@ -67,8 +67,8 @@ class StoredPrompt:
             ends = [*range(self._segments_start() + self._segment_tokens, segments_end, self._segment_tokens), segments_end]
 
         if self.places.geometry.has_tails:
-            # A snapshot has the blocks of its own segment, so it may lie within the first missing segment. One at the end
-            # of that segment is not used, so that the request computes and stores the segment.
+            # A snapshot includes its own segment's blocks, so it may lie within the first missing segment. One at the end of
+            # that segment is not used, so that the request computes and stores the segment.
             usable_end = self.stored_end() + self._segment_tokens - 1
         else:
             usable_end = self.stored_end() - self.places.dropped_tokens
@@ -76,7 +76,7 @@ class StoredPrompt:
         return ends + [end for end, status in results if status in TIERS_FASTEST_FIRST and segments_end < end <= usable_end]
 
     def unchecked_ends(self) -> Sequence[int]:
-        """Returns the positions at which a second round has to look up all parts of a snapshot, after the first round."""
+        """Returns the positions at which a second round has to look up all snapshot parts, after the first round."""
         if self.places.groups.needs_snapshots:
             return self.ends()[-SNAPSHOTS_MAX:] if self.has_further_parts else ()
         if self.stored_end() > self.first:
@@ -108,7 +108,7 @@ class StoredPrompt:
         return runs
 
     def missing_segments(self) -> list[range]:
-        """Returns the runs of segments that the store is known to lack, as positions of segments in the prompt.
+        """Returns the segment runs that are known to be missing from the store, as segment positions in the prompt.
 
         A segment whose lookup has failed is not included.
         """
@@ -122,7 +122,7 @@ class StoredPrompt:
         return missing
 
     def missing_snapshots(self) -> list[int]:
-        """Returns those of `snapshot_ends` at which the store is known to lack a snapshot."""
+        """Returns the `snapshot_ends` at which a snapshot is known to be missing from the store."""
         results = zip(self.snapshot_ends, self.snapshot_statuses, strict=True)
         return [end for end, status in results if status == "not_stored"]
 

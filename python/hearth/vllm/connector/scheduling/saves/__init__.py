@@ -1,1 +1,1 @@
-"""The saves of an engine, as the `SaveMachine` of each request decides them."""
+"""An engine's saves, as decided by each request's `SaveMachine`."""

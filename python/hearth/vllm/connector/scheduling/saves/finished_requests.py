@@ -1,4 +1,4 @@
-"""What an ended request does to its stored blocks: it executes its hints, and demotes the ends of earlier turns."""
+"""Follow-up work on a finished request's stored blocks: executing its hints, and demoting earlier turns' snapshots."""
 
 from .....engine.hints import FinishedHints, SparseBlocks
 from ...geometry import round_down
@@ -8,7 +8,7 @@ from ..store import EngineStore
 
 
 class FinishedRequests:
-    """Starts these calls, which run in the background."""
+    """Starts the background calls that execute a finished request's hints and demote superseded snapshots."""
 
     def __init__(self, store: EngineStore, finished_hints: FinishedHints) -> None:
         self._store = store
@@ -16,8 +16,8 @@ class FinishedRequests:
         self._finished_hints = finished_hints
 
     def add(self, tracked: TrackedRequest) -> None:
-        """Starts the calls for a request that has ended."""
-        # The keys of a stale request name blocks of the current weights, which the request has neither loaded nor saved.
+        """Starts the calls for a finished request."""
+        # A stale request's keys refer to blocks for the current weights, which the request has neither loaded nor saved.
         if tracked.save.is_stale:
             return
         if tracked.hints:
@@ -37,20 +37,20 @@ class FinishedRequests:
         if self._store.shape.groups.needs_snapshots:
             first = 0
         elif self._geometry.has_tails:
-            # The segments have replaced all snapshots except those at the end of the prompt.
+            # The segments have replaced all snapshots except the end-of-prompt ones.
             first = round_down(max(0, request.num_prompt_tokens - GENERATION_PROMPT_TOKENS), segment_tokens)
             end = min(end, first + segment_tokens)
         else:
             return
         keys = self._store.transfers.snapshot_keys(tracked, self._geometry.matches(first, end))
         sparse = self._sparse_snapshots(tracked, first)
-        # With a group of their own, the keys of snapshots are remembered apart from those of segments.
+        # A separate group keeps the remembered snapshot keys apart from the segment keys.
         self._finished_hints.execute(
             tracked.hints, self._store.snapshots, keys, self._geometry.match_tokens, group=1, sparse=sparse
         )
 
     def _demote_superseded_ends(self, tracked: TrackedRequest) -> None:
-        """Starts to mark the ends of earlier turns for early eviction, after a request has saved a later snapshot."""
+        """Starts marking earlier turns' snapshots for early eviction, after a request has saved a later snapshot."""
         start = min(tracked.first_token, tracked.save.last_snapshot - 1)
         ends = self._store.places.superseded_ends(start, tracked.save.last_snapshot, tracked.hints)
         keys = self._store.transfers.snapshot_keys(tracked, ends.earlier)

@@ -25,15 +25,15 @@ if TYPE_CHECKING:
 
 
 class StepSaves(NamedTuple):
-    """The saves of one request in one step."""
+    """One request's saves in one step."""
 
     transfers: list[SegmentTransfer]
     idle_until: float
-    """Its steps that end before this token need nothing from the connector."""
+    """The request's steps that end before this token need nothing from the connector."""
 
 
 class SavePlanner:
-    """The saves of one engine. The caller passes only requests whose blocks may be saved."""
+    """One engine's saves. The caller passes only requests whose blocks may be saved."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class SavePlanner:
         _request_state(tracked, self._choose_snapshots(tracked, start).next_position)
 
     def plan_step(self, tracked: TrackedRequest, first: int, end: int) -> StepSaves:
-        """Returns the saves of a step that computes a request's tokens from `first` to `end`, and renews its claim.
+        """Returns the saves for a step that computes a request's tokens from `first` to `end`, and renews its claim.
 
         These are the segments that the step completes, some that the workers had to skip, and snapshots without states.
         """
@@ -92,7 +92,7 @@ class SavePlanner:
     def plan_states(
         self, tracked: TrackedRequest, offered: Iterable[tuple[int, int, int]], output: "SchedulerOutput"
     ) -> list[SegmentTransfer]:
-        """Returns the saves of a request's snapshots in the step `output`, for a model with recurrent layers.
+        """Returns a request's snapshot saves in the step `output`, for a model with recurrent layers.
 
         vLLM overwrites a state as the request advances, so the connector can save only those that vLLM has `offered`, each with
         its group, its page and its position.
@@ -109,10 +109,10 @@ class SavePlanner:
         return transfers
 
     def plan_end(self, tracked: TrackedRequest) -> list[SegmentTransfer]:
-        """Returns the saves of the blocks that vLLM has hashed only after it has planned the last step of an ended request.
+        """Returns the saves for blocks that vLLM hashed only after it planned a finished request's last step.
 
-        Hashes are late with asynchronous scheduling, and if they include the next token for a draft model. vLLM runs a further
-        step after a request has ended.
+        Hashes are late with asynchronous scheduling, and if they include the next token for a draft model. vLLM runs one more
+        step after a request has finished.
         """
         request = tracked.request
         if not isinstance(tracked.save.state, Saving) or self._own_cache.may_be_stale(request):
@@ -139,9 +139,10 @@ class SavePlanner:
         return self._store.places.choose(tracked.request, start, tracked.hints, branches)
 
     def _queue_lost_blocks(self, tracked: TrackedRequest, *, is_first_step: bool) -> list[int]:
-        """Polls the lookup of the blocks that a request has found in vLLM's own cache.
+        """Polls the lookup for the blocks that a request has found in vLLM's prefix cache.
 
-        Once it has ended, this queues the segments that Hearth lacks, and returns the positions of the snapshots that it lacks.
+        Once the lookup has finished, this queues the segments that are missing from Hearth, and returns the missing
+        snapshots' positions.
         """
         lookup = tracked.calls.cached_lookup
         # On an engine that only computes prompts for others, a request may have no later step in which to save. So this waits.
@@ -161,7 +162,7 @@ class SavePlanner:
         if end not in self._geometry.matches(tracked.load.loaded_end, self._geometry.hashed_tokens(request)):
             return False
         if end == request.num_tokens and output.scheduled_spec_decode_tokens.get(request.request_id):
-            # Until the step has ended, the page may have the state after a rejected draft.
+            # Until the step has finished, the page may have the state after a rejected draft.
             return False
         if not self._shape.requests_states:
             # This release may offer the state from which a step has started as that of a later position within the step.

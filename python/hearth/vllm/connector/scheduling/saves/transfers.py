@@ -1,4 +1,4 @@
-"""Builds the transfers of due saves, and leaves out those whose pages vLLM has released. Positions count tokens."""
+"""Builds the transfers for due saves, and leaves out those whose pages vLLM has released. Positions count tokens."""
 
 import logging
 import time
@@ -16,19 +16,20 @@ log = logging.getLogger("hearth")
 
 RECENT_SAVE_SECONDS = 1
 """Time for which other requests do not repeat a save that one request has started. It applies to snapshots, and to blocks
-from the engine's own cache."""
+from the engine's prefix cache.
+"""
 RECENT_SAVES_MAX = 1_024
 """Limit of the saves that are remembered for `RECENT_SAVE_SECONDS`."""
 
 
 class RecentSaves:
-    """The saves that have just begun, by their first key, so that other requests do not repeat them."""
+    """The saves that have just started, by their first key, so that other requests do not repeat them."""
 
     def __init__(self) -> None:
         self._began: dict[bytes, float] = {}
 
     def begin(self, key: bytes) -> bool:
-        """Records the start of a save. Returns false, and records nothing, if such a save has recently begun."""
+        """Records the start of a save. Returns false, and records nothing, if such a save has recently started."""
         now = time.monotonic()
         if key in self._began and now < self._began[key] + RECENT_SAVE_SECONDS:
             return False
@@ -44,7 +45,7 @@ class RecentSaves:
 
 
 class SaveTransfers:
-    """The transfers of one engine's saves."""
+    """Builds one engine's save transfers."""
 
     def __init__(
         self, store: EngineStore, gpu_cache: GpuCacheView, identity: EngineIdentity, count_skipped: Callable[[int], None]
@@ -68,7 +69,9 @@ class SaveTransfers:
         return transfers
 
     def begin_lost_segments(self, tracked: TrackedRequest, first_segment: int) -> bool:
-        """Returns whether a request is to save the segments from `first_segment` on that it has found in vLLM's own cache."""
+        """Returns whether a request should save the segments from `first_segment` on that it has found in vLLM's prefix
+        cache.
+        """
         # vLLM releases pages from the start of a prompt, so the later segments have their pages if the first one has.
         pages = self._own_cache.pages_of(tracked.request)
         segment = self._store.transfers.segments(tracked, pages, range(first_segment, first_segment + 1))
@@ -76,9 +79,10 @@ class SaveTransfers:
         return segment.has_all_pages() and self.recent.begin(segment.keys[0])
 
     def of_snapshots(self, tracked: TrackedRequest, ends: list[int]) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's snapshots after each number of tokens in `ends`, which descends.
+        """Returns the transfers that save a request's snapshots after each token count in `ends`, which is in descending
+        order.
 
-        States come from vLLM's own cache. A snapshot that another request has just begun to save is left out.
+        States come from vLLM's prefix cache. A snapshot that another request has just started saving is left out.
         """
         if ends and self._store.shape.groups.states and self._own_cache.may_be_stale(tracked.request):
             return []
@@ -90,9 +94,10 @@ class SaveTransfers:
         return transfers
 
     def of_snapshot(self, tracked: TrackedRequest, states: dict[int, int], end: int) -> list[SegmentTransfer]:
-        """Returns the transfers that save a request's snapshot after `end` tokens; none if vLLM has released one of its pages.
+        """Returns the transfers that save a request's snapshot after `end` tokens; none if vLLM has released one of its
+        pages.
 
-        `states` has the page with the state at that position, for each group of recurrent layers.
+        `states` has the page with the state at that position, for each recurrent layer group.
         """
         pages = self._own_cache.pages_of(tracked.request)
         snapshot = self._store.transfers.saved_snapshot(tracked, pages, states, end)
@@ -137,7 +142,7 @@ class SaveTransfers:
     def _split_by_retention(self, tracked: TrackedRequest, run: SegmentTransfer) -> list[SegmentTransfer]:
         """Splits the save of consecutive segments into one transfer for each retention that the request's hints give them.
 
-        Also records the segments for their demotion after a change of the weights.
+        Also records the segments for demotion after a weight change.
         """
         first = run.depth
         transfers = []

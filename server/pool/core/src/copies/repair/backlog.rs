@@ -1,4 +1,5 @@
-//! The blocks that need further replicas from this node, the most valuable first. It has no clock: callers pass the time.
+//! The repair backlog: blocks that need more replicas from this node, most valuable first. This module has no clock: callers
+//! pass the time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,10 +16,10 @@ pub(super) const BACKLOG_MAX: usize = 65_536;
 const NEW_BLOCK_DELAY: Duration = Duration::from_millis(200);
 /// Pause before the second attempt to copy a block. It doubles with each further one.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-/// Longest pause between two attempts. It can be long, because a change of the cluster ends all pauses.
+/// Maximum delay between two attempts. It can be long, because a cluster change cancels all delays.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// How a node has learned that a block may lack replicas.
+/// How a node learned that a block may be under-replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RepairCause {
     /// A client has just stored the block here.
@@ -40,7 +41,7 @@ pub(super) struct RepairOrder {
     pub(super) depth: Reverse<u32>,
 }
 
-/// A block that may lack replicas.
+/// A block that may be under-replicated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RepairTask {
     pub(super) id: BlockId,
@@ -64,15 +65,15 @@ pub(super) struct RepairBacklog {
     /// New blocks are younger than all others. They have their own queue, or repairs would wait as long as clients write.
     ready_new: BTreeMap<(RepairOrder, BlockId), RepairTask>,
     ready_repairs: BTreeMap<(RepairOrder, BlockId), RepairTask>,
-    /// The tasks whose delay has not passed, by its end.
+    /// The delayed tasks, ordered by when their delay expires.
     delayed: BTreeMap<(Instant, BlockId), RepairTask>,
     /// The blocks that wait or are being copied.
     known: FxHashSet<BlockId>,
-    /// The new blocks whose first attempt has not ended.
+    /// The new blocks whose first attempt has not finished.
     new_blocks: BTreeSet<(Instant, BlockId)>,
     /// All other known blocks.
     missing: MissingTotals,
-    /// The blocks that were dropped since the last search began.
+    /// The blocks that were dropped since the last search started.
     omitted: MissingTotals,
 }
 
@@ -121,8 +122,8 @@ impl RepairBacklog {
         }
     }
 
-    /// Removes and returns the task to drop from a full backlog. This is the least valuable ready task, either of the new
-    /// blocks or of the repairs, whichever are more. If no task is ready, it is the one whose delay ends last.
+    /// Removes and returns the task to drop from a full backlog. This is the least valuable ready task in the longer queue,
+    /// either new blocks or repairs. If no task is ready, it is the one whose delay expires last.
     fn pop_least_valuable(&mut self) -> Option<RepairTask> {
         let is_mostly_new = self.ready_new.len() > self.ready_repairs.len();
         let longer_queue = if is_mostly_new { &mut self.ready_new } else { &mut self.ready_repairs };
@@ -132,8 +133,8 @@ impl RepairBacklog {
         self.delayed.pop_last().map(|(_, task)| task)
     }
 
-    /// Takes up to `count_max` of the most valuable tasks whose delay has passed. New blocks and repairs get half of the
-    /// batch each. The caller must end each task with [`RepairBacklog::finish`] or [`RepairBacklog::retry`].
+    /// Takes up to `count_max` of the most valuable tasks whose delay has passed. New blocks and repairs each get half the
+    /// batch. The caller must complete each task with [`RepairBacklog::finish`] or [`RepairBacklog::retry`].
     pub(super) fn take_batch(&mut self, count_max: usize, now: Instant) -> Vec<RepairTask> {
         while let Some(first) = self.delayed.first_entry()
             && first.get().ready_at <= now
@@ -158,18 +159,18 @@ impl RepairBacklog {
         batch
     }
 
-    /// Puts a task whose delay has passed into the queue of new blocks or into that of repairs.
+    /// Puts a task whose delay has expired into the new-block queue or the repair queue.
     fn make_ready(&mut self, task: RepairTask) {
         let queue = if task.is_new() { &mut self.ready_new } else { &mut self.ready_repairs };
         queue.insert((task.order, task.id), task);
     }
 
-    /// When the next delay ends.
+    /// When the next delay expires.
     pub(super) fn next_ready_at(&self) -> Option<Instant> {
         self.delayed.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Ends a task that is in no queue any more. Its block no longer counts as missing a replica, and can be inserted
+    /// Finishes a task that is no longer in any queue. Its block no longer counts as missing a replica, and can be inserted
     /// again.
     pub(super) fn finish(&mut self, task: &RepairTask) {
         let was_known = self.known.remove(&task.id);
@@ -191,7 +192,7 @@ impl RepairBacklog {
         self.insert(RepairTask { failed_attempts, ready_at, ..*task }, now);
     }
 
-    /// Ends the delays of failed attempts, because the cluster has changed.
+    /// Cancels the retry delays after failed attempts, because the cluster has changed.
     pub(super) fn retry_now(&mut self) {
         for task in self.delayed.values().filter(|task| !task.is_new()) {
             self.ready_repairs.insert((task.order, task.id), *task);
@@ -211,7 +212,7 @@ impl RepairBacklog {
         self.omitted = MissingTotals::default();
     }
 
-    /// Records that an unknown number of blocks may lack replicas without being in the backlog, so that another search
+    /// Records that an unknown number of blocks may be under-replicated without being in the backlog, so that another search
     /// follows. They count as one missing block until then.
     pub(super) fn record_unknown_omission(&mut self) {
         self.omitted.blocks += 1;
@@ -222,7 +223,7 @@ impl RepairBacklog {
         self.omitted = MissingTotals::default();
     }
 
-    /// Whether blocks may lack replicas that only another search can find.
+    /// Whether there may be under-replicated blocks that only another search can find.
     pub(super) fn has_omitted(&self) -> bool {
         self.omitted.blocks > 0
     }
@@ -237,8 +238,8 @@ impl RepairBacklog {
         self.known.len() - self.new_blocks.len()
     }
 
-    /// Returns the number and the size of the blocks that are known to lack a replica, including those that the backlog
-    /// has dropped. New blocks count only after their first attempt has failed.
+    /// Returns the count and size of the known under-replicated blocks, including those that the backlog has dropped. New
+    /// blocks count only after their first attempt has failed.
     pub(super) fn missing(&self) -> MissingTotals {
         MissingTotals {
             blocks: self.missing.blocks + self.omitted.blocks,

@@ -1,4 +1,4 @@
-//! The creation of the missing replicas of a block.
+//! Creates a block's missing replicas.
 
 use futures::future::join_all;
 use hearth_cluster::assignment::{NodeList, NodeReplica, ReplicaShortage};
@@ -55,11 +55,11 @@ impl BlockRepair {
 }
 
 impl<H: Host> Repairs<H> {
-    /// Makes one attempt to create the missing replicas of each task's block, and returns the outcomes in the order of
-    /// `tasks`. A block is done only when the directory lists its new copies.
+    /// Makes one attempt to create the missing replicas for each task's block, and returns the outcomes in `tasks` order. A
+    /// block is done only when the directory lists its new copies.
     ///
-    /// This checks the directory again, because replicas may have appeared while a task waited. Two nodes may act on the
-    /// same block. That is harmless: they choose the same target, or one copy is surplus and ages.
+    /// This checks the directory again, because replicas may have appeared while a task waited. Two nodes may act on the same
+    /// block. That is harmless: they choose the same target, or one copy is surplus and ages out.
     pub(super) async fn repair_batch(&self, tasks: &[RepairTask]) -> Vec<RepairOutcome> {
         let ids: Vec<BlockId> = tasks.iter().map(|task| task.id).collect();
         let Some(replicas) = self.node.host.find_replicas(&ids).await else {
@@ -73,7 +73,7 @@ impl<H: Host> Repairs<H> {
         let mut outcomes = Vec::new();
         let mut sent = Vec::new();
         let mut acknowledged = Vec::new();
-        // The index of the task of each acknowledged transfer.
+        // The task index for each acknowledged transfer.
         let mut task_indexes = Vec::new();
         for (task_index, repair) in repairs.into_iter().enumerate() {
             outcomes.push(repair.outcome);
@@ -98,7 +98,7 @@ impl<H: Host> Repairs<H> {
         outcomes
     }
 
-    /// Makes one attempt to create the replicas that a block lacks beside its `replicas` in the directory.
+    /// Makes one attempt to create the replicas that a block needs in addition to its `replicas` in the directory.
     async fn repair_block(
         &self,
         plan: &ReplicationPlan,
@@ -134,8 +134,8 @@ impl<H: Host> Repairs<H> {
         BlockRepair { outcome, sent: attempt.sent }
     }
 
-    /// Returns the initial state of an attempt to create the replicas of `shortage`: the purpose of the copies, the
-    /// acknowledgement that they need, and the nodes that are not worth asking.
+    /// Returns the initial state for an attempt to create the replicas in `shortage`: the copy purpose, the required
+    /// acknowledgement, and the nodes that are not worth asking.
     fn begin_attempt(
         &self,
         plan: &ReplicationPlan,
@@ -266,8 +266,8 @@ impl<H: Host> Repairs<H> {
         })
     }
 
-    /// Decides whether a block needs another attempt. If this node is draining and all other nodes have refused the block
-    /// as less valuable than their own, this evicts the block, so that the drain can end.
+    /// Decides whether a block needs another attempt. If this node is draining and all other nodes have refused the block as
+    /// less valuable than their own, this evicts the block, so that the drain can finish.
     fn conclude_attempt(&self, block: &AgedBlock, attempt: &RepairAttempt) -> RepairOutcome {
         if self.needs_no_more_replicas(block, attempt) {
             return RepairOutcome::Done;
@@ -278,8 +278,8 @@ impl<H: Host> Repairs<H> {
             return RepairOutcome::Retry;
         }
 
-        // The other nodes are full of more valuable blocks, so the block gets no further replica. If only draining
-        // nodes have it, it is evicted, as it would be in one cache of the size of the remaining nodes.
+        // The other nodes are full of more valuable blocks, so the block gets no further replica. If only draining nodes have
+        // it, it is evicted, as it would be in a single cache as large as the remaining nodes.
         let must_leave = attempt.settled.is_empty() && self.node.plan().is_draining;
         if !must_leave {
             return RepairOutcome::Done;

@@ -1,7 +1,7 @@
-//! The release of the copies that a draining node has passed on.
+//! Releases the copies that a draining node has handed off.
 //!
-//! A full cluster evicts blocks all the time. If a draining node kept its copies, each such eviction would leave it with
-//! the last one again, and the drain would not end while clients write.
+//! A full cluster evicts blocks constantly. If a draining node kept its copies, each such eviction would leave it with the
+//! last copy again, and the drain would never finish while clients write.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::host::Host;
 use crate::policy::ReleaseReason;
 use crate::transfer::{LISTING_GRACE, OutgoingEvictionRank};
 
-/// Time for all nodes to learn of a drain. Until then, one of them may release its own copy because this node has one.
+/// Time for all nodes to learn about a drain. Until then, another node may release its copy because this node has one.
 const DRAIN_NOTICE: Duration = Duration::from_secs(5);
 
 impl<H: Host> Repairs<H> {
-    /// Records when this node began to drain, and clears that time when the drain ends. Blocks are released only
+    /// Records when this node started draining, and clears that time when the drain ends. Blocks are released only
     /// [`DRAIN_NOTICE`] after that time.
     pub(super) fn observe_drain(&self) {
         let mut draining_since = self.draining_since.lock();
@@ -32,7 +32,7 @@ impl<H: Host> Repairs<H> {
     /// On a draining node, releases the blocks among `ids` that have enough replicas on other nodes. These replicas first
     /// receive the rank that the block has here. Does nothing until all nodes can know of the drain.
     pub(super) async fn release_drained(&self, ids: &[BlockId]) {
-        // Until the store has received its pins, it cannot tell which blocks are pinned, so nothing is released.
+        // Until the store has received its pins, it does not know which blocks are pinned, so nothing is released.
         if ids.is_empty() || !self.is_drain_known() || !self.node.has_pins() {
             return;
         }
@@ -57,7 +57,7 @@ impl<H: Host> Repairs<H> {
 
         // Lookups on other nodes must find the other replicas before the copy here disappears.
         tokio::time::sleep(LISTING_GRACE).await;
-        // The other copies may not know of the last use here. The answers also confirm that these copies still exist.
+        // The other copies may not know about the last use here. The responses also confirm that these copies still exist.
         let unconfirmed = self.transfers.send_ranks(RankSource::Copy, ranks).await;
         for (block, replicas) in &drained {
             // Meanwhile, the drain may have been cancelled, or the copy here may have become durable.

@@ -1,11 +1,11 @@
-//! Replicas: copies new blocks to other nodes, and restores replicas that were lost or are on a draining node.
+//! Replication and repair: copies new blocks to other nodes, and restores replicas that were lost or are on a draining node.
 //!
-//! A block enters the backlog when a client stores it, when an engine uses it while it lacks a replica, and when a search
-//! finds it. The directory serves as the persistent list of work, so a restart loses nothing. Each node searches it after
-//! a change of the nodes or the policy, and periodically. If one replica of each block is enough, there is no work.
+//! A block enters the backlog when a client stores it, when an engine uses it while it is under-replicated, or when a search
+//! finds it. The directory serves as the persistent work list, so a restart loses nothing. Each node searches the directory
+//! periodically and after a node or policy change. If one replica per block is enough, there is no work.
 //!
-//! A block that all full nodes would evict next gets no further replica, and a draining node evicts it. So a repair
-//! displaces only less valuable blocks, as in one cache.
+//! A block that all full nodes would evict next gets no further replica, and a draining node evicts it. A repair therefore
+//! displaces only less valuable blocks, as in a single cache.
 
 mod backlog;
 mod copy;
@@ -35,7 +35,7 @@ use crate::transfer::{TARGET_BLOCKS_MAX, Transfers};
 
 /// Interval at which the state of the cluster is checked, because the [`Host`] does not announce changes.
 const TICK: Duration = Duration::from_millis(100);
-/// Number of batches in progress. Most of them wait for the directory, for up to a second in a large cluster.
+/// Number of batches in progress. Most batches wait for the directory, for up to a second in a large cluster.
 const BATCHES_MAX: usize = 32;
 /// Age at which the plan is replaced while blocks wait, because its information about free space becomes outdated.
 const PLAN_AGE_MAX: Duration = Duration::from_secs(1);
@@ -72,7 +72,7 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Records that changes of the store were lost, so that a search has to find the new blocks.
+    /// Records that store deltas were lost, so that a search has to find the new blocks.
     pub(crate) fn record_lost_deltas(&self) {
         if self.node.plan().is_active {
             self.backlog.lock().record_unknown_omission();
@@ -83,7 +83,7 @@ impl<H: Host> Repairs<H> {
     /// additions that the store has reported. A block is queued only when it has reached the last tier, which is the disk
     /// if there is one.
     pub(crate) fn replicate_new_blocks(&self, added: &[&BlockDelta]) {
-        // A client may put blocks right after it has changed the policy. The plan is updated at once, so that these
+        // A client may put blocks right after it has changed the policy. The plan is updated immediately, so that these
         // blocks do not have to wait for a search.
         let policy = self.node.host.policy();
         if policy != self.node.plan().policy {
@@ -189,8 +189,8 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Whether the plan, which was created at `planned_at`, should be replaced because its figures of free space are
-    /// outdated. While no block waits, a large cluster keeps its plans for longer, because each plan lists every node.
+    /// Whether the plan, which was created at `planned_at`, should be replaced because its free space data is outdated. While
+    /// no block waits, a large cluster keeps its plans for longer, because each plan lists every node.
     fn is_plan_old(&self, planned_at: Instant) -> bool {
         let age = planned_at.elapsed();
         if age < PLAN_AGE_MAX || !self.node.plan().is_active {
@@ -199,8 +199,8 @@ impl<H: Host> Repairs<H> {
         self.backlog.lock().len() > 0 || age >= self.node.host.paced_interval(IDLE_PLANS_PER_SECOND)
     }
 
-    /// Restarts the repairs after the nodes or the policy have changed. Failed copies are retried at once, and the
-    /// searches begin again. If the new plan needs no replicas, the backlog is cleared instead.
+    /// Restarts the repairs after the nodes or the policy have changed. Failed copies are retried immediately, and the
+    /// searches restart. If the new plan needs no replicas, the backlog is cleared instead.
     fn restart_repairs(&self) {
         if self.node.plan().is_active {
             self.backlog.lock().retry_now();
@@ -234,7 +234,7 @@ impl<H: Host> Repairs<H> {
                 batches.push(self.run_batch(tasks));
             }
 
-            // The end of a delay matters only while a further batch may start.
+            // A delay's expiry matters only while another batch may start.
             let ready_at =
                 if batches.len() < BATCHES_MAX { self.backlog.lock().next_ready_at() } else { None };
             tokio::select! {
@@ -246,7 +246,7 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Makes one attempt for each task, and ends the task or schedules its next attempt. A draining node also releases
+    /// Makes one attempt for each task, and finishes the task or schedules its next attempt. A draining node also releases
     /// the blocks that now have enough replicas elsewhere.
     async fn run_batch(&self, tasks: Vec<RepairTask>) {
         let outcomes = self.repair_batch(&tasks).await;

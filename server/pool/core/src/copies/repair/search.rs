@@ -1,4 +1,4 @@
-//! Searches of the directory for the missing replicas for which this node is responsible.
+//! Directory searches for the missing replicas that this node is responsible for.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const BATCH_BLOCKS: usize = 1_024;
 /// Batches that all nodes together check per second. All nodes search after the same event, and together they look up the
 /// whole directory.
 const BATCHES_PER_SECOND: u32 = 5_000;
-/// A search begins only while fewer repairs than this are queued, so that the backlog has space for what it finds.
+/// A search starts only while fewer repairs than this are queued, so that the backlog has space for what it finds.
 const QUEUED_REPAIRS_MAX: usize = BACKLOG_MAX / 4;
 /// Number of searches after a change. Blocks that nodes reported just before the change may be missing in the directory at
 /// the first one.
@@ -27,7 +27,7 @@ const SEARCHES_MIN: u32 = 4;
 const SEARCH_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// Longest pause between two searches after a change. It limits the load from searches that make no progress.
 const SEARCH_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// Interval of periodic searches. They find replicas that were lost without a change of the nodes, for example by disk
+/// The interval between periodic searches. They find replicas that were lost without a node change, for example through disk
 /// errors.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3_600);
 
@@ -44,7 +44,7 @@ impl<H: Host> Repairs<H> {
     /// Searches after each change of the cluster, and periodically. Never returns.
     pub(super) async fn run_searches(self: &Arc<Self>) {
         loop {
-            // A change ends the search in progress, whose results would be outdated.
+            // A change cancels the search in progress, whose results would be outdated.
             tokio::select! {
                 biased;
                 () = self.cluster_changed.notified() => {}
@@ -83,14 +83,14 @@ impl<H: Host> Repairs<H> {
         }
     }
 
-    /// Waits until the policy needs replicas, the backlog has space, and the nodes have been unchanged for the
-    /// stabilization period. Returns the scope of the search that may then begin.
+    /// Waits until the policy needs replicas, the backlog has space, and the nodes have been unchanged for the stabilization
+    /// period. Returns the scope of the search that may then start.
     async fn await_search(&self) -> SearchScope {
         loop {
             let has_capacity = self.backlog.lock().repair_count() < QUEUED_REPAIRS_MAX;
             if has_capacity && self.node.plan().is_active {
                 if self.is_stable() {
-                    // The search covers all changes so far, so the next change begins a new period.
+                    // The search covers all changes so far, so the next change starts a new period.
                     self.stabilization.lock().reset();
                     return SearchScope::All;
                 }
@@ -160,15 +160,15 @@ impl<H: Host> Repairs<H> {
         }
 
         self.release_drained(&replicated).await;
-        // On a directory node, the lookup above never waits. Without this yield, the search would keep its thread until
-        // it ends.
+        // On a directory node, the lookup above never waits. Without this yield, the search would hold its thread until it
+        // finishes.
         tokio::task::yield_now().await;
         missing_count
     }
 }
 
-/// Lists the blocks of whole shards of the store, from `shard` on, until there are at least [`BATCH_BLOCKS`] or no shard
-/// is left. Returns the blocks, and the shard at which the next call continues.
+/// Lists the blocks in whole store shards, starting at `shard`, until there are at least [`BATCH_BLOCKS`] or no shard is
+/// left. Returns the blocks, and the shard at which the next call continues.
 fn list_blocks(store: &Store, mut shard: usize) -> (Vec<BlockId>, usize) {
     let mut ids = Vec::new();
     while shard < Store::SHARDS && ids.len() < BATCH_BLOCKS {

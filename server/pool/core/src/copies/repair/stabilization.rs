@@ -1,12 +1,12 @@
-//! Stabilization period: the delay between a change of the nodes and the repair of replicas. It has no clock:
-//! callers pass the time.
+//! The stabilization period: the delay between a node change and replica repair. This module has no clock: callers pass the
+//! time.
 
 use std::time::Duration;
 
 use hearth_proto::v1;
 use tokio::time::Instant;
 
-/// Longest postponement of repairs by repeated changes, in multiples of the period.
+/// The longest time that repeated changes can postpone repairs, in stabilization periods.
 const REPAIR_GRACES_MAX: u32 = 6;
 
 /// Tracks whether the nodes have been unchanged for long enough. A node that only restarts returns within the
@@ -27,7 +27,7 @@ struct NodeVersion {
     incarnation: u64,
 }
 
-/// The times of the changes since the last repair began.
+/// The change times since the last repair started.
 #[derive(Clone, Copy, Debug)]
 struct ChangeTimes {
     first: Instant,
@@ -59,8 +59,8 @@ impl StabilizationPeriod {
         true
     }
 
-    /// Whether repairs may begin: the nodes have been unchanged for the grace period, or repeated changes have postponed
-    /// the repairs for [`REPAIR_GRACES_MAX`] periods.
+    /// Whether repairs may start: the nodes have been unchanged for the grace period, or repeated changes have postponed the
+    /// repairs for [`REPAIR_GRACES_MAX`] periods.
     pub(super) fn has_elapsed(&self, now: Instant) -> bool {
         let Some(changes) = self.changes else { return true };
         let is_stable = now.saturating_duration_since(changes.last) >= self.grace;

@@ -1,4 +1,4 @@
-//! The invariants of the simulation: one for each release, and several for the cluster at rest.
+//! The simulation's invariant checks: one for each release, and several for the cluster at rest.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use hearth_store::{AgedBlock, EvictionReason, Store};
 
 use super::{REPAIR_GRACE, SimulatedPoolNode, World};
 
-/// Time after the last request in which all transfers and exchanges of ranks end.
+/// Time after the last request for all transfers and eviction rank exchanges to finish.
 const REST: Duration = Duration::from_secs(20);
 const _: () = assert!(
     REPAIR_GRACE.as_millis() < REST.as_millis(),
@@ -50,9 +50,9 @@ fn check_release(world: &World, source: NodeId, id: &BlockId) {
     }
 }
 
-/// Waits until all transfers and exchanges of ranks have ended, and records a violation if a copy seems more recently
-/// used than its block was. In a run without faults, also checks that no removed block has returned, and that replicas
-/// have equal ranks.
+/// Waits until all transfers and eviction rank exchanges have finished, and records a violation if a copy seems more recently
+/// used than its block was. In a run without faults, also checks that no removed block has returned, and that replicas have
+/// equal ranks.
 pub(in crate::simulation) async fn check_at_rest(world: &World) {
     tokio::time::sleep(REST).await;
     let state = world.state();
@@ -87,8 +87,8 @@ pub(in crate::simulation) async fn check_at_rest(world: &World) {
     }
 }
 
-/// Checks that the replicas of one block agree on the time of its last use (INV-RANK). Only the most recently used
-/// `copies` are compared, as many as the policy requires, because surplus copies receive no ranks.
+/// Checks that one block's replicas agree on its last-use time (INV-RANK). Only the most recently used `copies` are compared,
+/// as many as the policy requires, because surplus copies receive no eviction ranks.
 fn check_equal_ranks(world: &World, copies: &[AgedBlock]) {
     let mut ages_ms: Vec<u64> = copies.iter().map(|copy| copy.rank.idle_ms).collect();
     ages_ms.sort_unstable();

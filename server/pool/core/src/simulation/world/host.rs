@@ -1,4 +1,4 @@
-//! The cluster as one simulated node sees it. Calls take time and can be lost, and so can their answers.
+//! The cluster as one simulated node sees it. Calls take time and can be lost, and so can their responses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +29,8 @@ pub(in crate::simulation) struct SimulatedHost {
 }
 
 impl SimulatedHost {
-    /// Simulates the delay of one message to `target`, and returns that node so that the caller can call it. Returns
-    /// `None` if the node does not run, or after the timeout of a call if the message is lost.
+    /// Simulates the delay of one message to `target`, and returns that node so that the caller can call it. Returns `None`
+    /// if the node is not running, or after the call timeout if the message is lost.
     async fn deliver(&self, target: NodeId) -> Option<SimulatedPoolNode> {
         tokio::time::sleep(LATENCY).await;
         let is_lost = self.world.state().rng.random_bool(self.world.disturbances.loss);
@@ -156,7 +156,7 @@ impl Host for SimulatedHost {
     async fn report_space(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
         let coordinator = self.coordinator()?;
         let answer = self.deliver(coordinator).await?.reports.coordinate(report);
-        // The answer takes time too, and can be lost.
+        // The response takes time too, and can be lost.
         self.deliver(self.id).await?;
         Some(answer)
     }
@@ -176,7 +176,7 @@ impl Host for SimulatedHost {
             self.world.state().moved_blocks += 1;
         }
         tokio::time::sleep(DISK_WRITE_TIME).await;
-        // The target may have stopped before its answer.
+        // The target may have stopped before responding.
         self.deliver(copy.target).await.ok_or(BlockStatus::Disconnected)?;
         Ok(ack)
     }
@@ -188,7 +188,7 @@ impl Host for SimulatedHost {
         updates: &[(BlockId, v1::BlockRank)],
     ) -> Option<Vec<u32>> {
         let absent = self.deliver(target).await?.ranks.update_ranks(source, updates);
-        // The answer takes time too, and can be lost.
+        // The response takes time too, and can be lost.
         self.deliver(self.id).await?;
         Some(absent)
     }
@@ -201,7 +201,7 @@ impl Host for SimulatedHost {
 
     async fn request_popular_copies(&self, source: NodeId, request: &crate::CopyRequest) {
         if let Some(source) = self.deliver(source).await {
-            // The source may stop, and then never answers.
+            // The source may stop, and then never responds.
             let sent = source.popular.send_copies(self.id, request.clone());
             tokio::time::timeout(PEER_CALL_TIMEOUT, sent).await.ok();
         }

@@ -1,4 +1,4 @@
-//! The nodes of the simulated cluster, its directory, and the events that change them.
+//! The simulated cluster's nodes, its directory, and the events that change them.
 
 mod checks;
 mod host;
@@ -32,7 +32,7 @@ pub(super) const PAYLOAD_BYTES: usize = SECTOR_BYTES - RECORD_FOOTER_BYTES;
 pub(super) const LATENCY: Duration = Duration::from_millis(1);
 /// Time until a silent node counts as down, as in `hearthd`.
 const FAILURE_DETECTION: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS);
-/// Time until the replicas of a node that is down are repaired: the default of `hearthd`.
+/// The delay before a down node's replicas are repaired. This is the `hearthd` default.
 const REPAIR_GRACE: Duration = Duration::from_millis(REPAIR_GRACE_MS);
 /// Time for which a restarting node does not run, and then until the next event.
 const RESTART_TIME: Duration = Duration::from_secs(1);
@@ -40,9 +40,9 @@ const _: () = assert!(
     RESTART_TIME.as_millis() < FAILURE_DETECTION.as_millis(),
     "a restarting node never counts as down"
 );
-/// Time in which a drain must end. A longer one counts as a drain that never ends.
+/// Time within which a drain must finish. A longer drain counts as stuck.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Range of the milliseconds after which the directory has a change of a store.
+/// The delay range, in milliseconds, before a store change reaches the directory.
 const DIRECTORY_LAG_MS: std::ops::Range<u64> = 5..40;
 
 pub(super) type SimulatedPoolNode = Arc<PoolNode<SimulatedHost>>;
@@ -168,8 +168,8 @@ impl World {
         tokio::time::sleep(3 * REPORT_INTERVAL).await;
     }
 
-    /// Runs the events of the scenario in order, each when its request has started. `latest_started` has the index of the
-    /// latest request. It closes after the last request, and the remaining events then run without waiting.
+    /// Runs the scenario's events in order, each when its request has started. `latest_started` holds the latest request's
+    /// index. It closes after the last request, and the remaining events then run without waiting.
     pub(super) async fn run_events(self: &Arc<Self>, mut latest_started: watch::Receiver<usize>) {
         for (at_request, event) in self.scenario.events.clone() {
             latest_started.wait_for(|index| *index >= at_request).await.ok();
@@ -191,7 +191,7 @@ impl World {
         }
     }
 
-    /// Returns a report with the numbers of blocks that were moved and written so far. Its list of requests is empty.
+    /// Returns a report with the moved and written block counts so far. Its request list is empty.
     pub(super) fn count_transfers(&self) -> SimulationReport {
         let state = self.state();
         let written_blocks = state.nodes.iter().map(|node| node.store.stats().puts).sum();
@@ -298,7 +298,7 @@ impl World {
         drop(process);
     }
 
-    /// Runs the tasks of a node. They end only by a panic, which counts as a violation.
+    /// Runs a node's tasks. They exit only by panicking, which counts as a violation.
     async fn run_pool(self: Arc<Self>, pool: SimulatedPoolNode) {
         let mut task = JoinSet::new();
         task.spawn(pool.run());
@@ -306,8 +306,8 @@ impl World {
         self.fail(format!("the tasks of a node have ended: {ended:?}"));
     }
 
-    /// Passes the changes of a node's store to its pool at once, and to the directory after a random delay. Also checks
-    /// each block that the node releases. Never returns.
+    /// Passes a node's store changes to its pool immediately, and to the directory after a random delay. Also checks each
+    /// block that the node releases. Never returns.
     async fn report_blocks(self: Arc<Self>, pool: SimulatedPoolNode) {
         let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let take = async {

@@ -1,10 +1,10 @@
-//! Application of reports to a partition.
+//! Partition updates from worker reports.
 //!
 //! A report changes two structures:
 //!
-//! - The worker's *names* map each hash that its engine reports to a block of the index, and to the tiers that have it.
-//! - The index has a *member* for each *level* of the worker. The levels are GPU memory, GPU or host memory, and any
-//!   tier, each wider than the one before. A block is in a level as long as one of the level's tiers has it.
+//! - The worker's *names* map each hash that its engine reports to a block in the index, and to the tiers that have it.
+//! - The index has one *member* per worker and *level*. The levels are GPU memory, GPU or host memory, and any tier, each
+//!   wider than the one before. A block is in a level as long as one of the level's tiers has it.
 //!
 //! The names are authoritative, and the index follows them. The index may have fewer blocks than the names, because of
 //! evictions or because two names refer to one block, but never more.
@@ -31,8 +31,8 @@ struct ResolvedBlock {
 }
 
 impl Partition {
-    /// Adds blocks to a tier of a worker. If the worker's limit of blocks or the memory budget is exceeded, the call
-    /// also evicts the least recently used blocks.
+    /// Adds blocks to a worker's tier. If the worker's block limit or the memory budget is exceeded, the call also evicts the
+    /// least recently used blocks.
     ///
     /// *Units*: `now_ms` is in milliseconds of a monotonic clock.
     ///
@@ -48,8 +48,8 @@ impl Partition {
         self.apply(worker, now_ms, |worker, state| self.apply_stored(worker, state, tier, stored, now_ms))
     }
 
-    /// Removes blocks from a tier of a worker. `hashes` are the engine's own hashes. Blocks that the worker was not
-    /// known to hold in that tier are counted in [`AppliedBlocks::unchanged`].
+    /// Removes blocks from a worker's tier. `hashes` are the engine's own hashes. Blocks that the worker was not known to
+    /// hold in that tier are counted in [`AppliedBlocks::unchanged`].
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -65,8 +65,8 @@ impl Partition {
         self.apply(worker, now_ms, |worker, state| self.apply_removed(worker, state, tier, hashes, now_ms))
     }
 
-    /// Removes all blocks of a worker from all tiers. The caller first records the reason with
-    /// [`Self::record_state_loss`], so that later misses can be explained.
+    /// Removes a worker's blocks from all tiers. The caller first records the reason with [`Self::record_state_loss`], so
+    /// that later misses can be explained.
     ///
     /// *Units*: `now_ms` is in milliseconds of a monotonic clock.
     ///
@@ -132,8 +132,8 @@ impl Partition {
         self.update_state(&mut state, |state| change(&worker, state))
     }
 
-    /// Checks a report of stored blocks, and adds the blocks to a tier of the worker. If the worker would exceed its
-    /// limit of blocks, its least recently used blocks are forgotten first.
+    /// Validates a stored-blocks report and adds the blocks to the worker's tier. If the worker would exceed its block limit,
+    /// its least recently used blocks are dropped first.
     pub(super) fn apply_stored(
         &self,
         worker: &PartitionWorker,
@@ -189,7 +189,7 @@ impl Partition {
         applied
     }
 
-    /// Checks that a report is within the limit of blocks, and has either no tokens or the tokens of all its blocks.
+    /// Checks that a report is within the block limit, and has tokens for all its blocks or for none.
     fn check_stored(&self, stored: &StoredBlocks<'_>) -> Result<(), ChangeError> {
         if stored.hashes.len() > EVENT_BLOCKS_MAX {
             return Err(ChangeError::TooManyBlocks);
@@ -368,7 +368,7 @@ impl Partition {
         let Some(widest) = state.levels.widest_member() else { return Ok(()) };
         let mut rest = blocks;
         let mut parent = parent;
-        // Each round handles a stretch of blocks that the worker holds already, and then a stretch of new blocks.
+        // Each iteration handles a span of blocks that the worker already holds, and then a span of new blocks.
         while !rest.is_empty() {
             let held_count = rest.iter().take_while(|block| self.index.holds(widest, **block)).count();
             self.index.copy_blocks(widest, member, &rest[..held_count]);

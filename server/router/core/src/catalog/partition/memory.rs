@@ -1,5 +1,5 @@
-//! The memory budget of all partitions. When it is exceeded, the partitions evict the least recently used blocks.
-//! A namespace with less than an equal share of the budget loses none (INV-TENANT).
+//! The memory budget shared by all partitions. When it is exceeded, the partitions evict their least recently used blocks. A
+//! namespace that uses less than an equal share loses no blocks (INV-TENANT).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -31,7 +31,7 @@ const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 pub(in crate::catalog) struct MemoryBudget {
     bytes_max: usize,
     bytes: AtomicUsize,
-    /// The time of the latest report in milliseconds. All partitions use it, in seconds, as the time of last use.
+    /// The latest report's timestamp in milliseconds. All partitions use it, in seconds, as the last-used time.
     now_ms: AtomicU64,
     partitions: Mutex<Vec<Weak<Partition>>>,
     sampler: Mutex<PartitionSampler>,
@@ -39,7 +39,7 @@ pub(in crate::catalog) struct MemoryBudget {
     evicted_copies: AtomicU64,
 }
 
-/// Numbers of evictions so far because the memory budget was exceeded. They include partitions that no longer exist.
+/// Cumulative counts of evictions caused by the memory budget, including those from deleted partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionCounts {
     /// Evicted runs.
@@ -234,8 +234,8 @@ impl Partition {
         outcome
     }
 
-    /// Evicts a run of consecutive blocks for all workers, and records the evictions for the explanation of misses.
-    /// Returns the number of freed bytes.
+    /// Evicts a run of consecutive blocks for all workers, and records the evictions for miss explanations. Returns the bytes
+    /// freed.
     fn evict_run(&self, candidate: EvictionCandidate) -> usize {
         let old_bytes = self.bytes();
         let now_ms = self.memory.now_ms();

@@ -37,10 +37,9 @@ const RUNS_PER_LOOKUP: usize = 8;
 /// Partitions created so far: gives each its own `history_seed`. No other data depends on it, so `Relaxed` is enough.
 static PARTITIONS_CREATED: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
-/// The workers of a partition and their blocks.
+/// A partition's workers and their blocks.
 ///
-/// Reports of one worker are applied one after the other. Reports of different workers, and queries, do not wait for
-/// each other.
+/// One worker's reports are applied sequentially. Reports from different workers, and queries, run concurrently.
 #[derive(Debug)]
 pub struct Partition {
     key: PartitionKey,
@@ -52,7 +51,7 @@ pub struct Partition {
     pub(in crate::catalog) memory: Arc<MemoryBudget>,
     pub(in crate::catalog) usage: PartitionMemory,
     pub(in crate::catalog) eviction_history: Arc<EvictionHistory>,
-    /// Separates the eviction records of this partition from those of other partitions.
+    /// Separates this partition's eviction records from those of other partitions.
     history_seed: u64,
     removed_workers: Mutex<RemovedWorkers>,
     /// The last time that the partition lost its state of some worker.
@@ -61,7 +60,7 @@ pub struct Partition {
     registered: AtomicU64,
 }
 
-/// Size of a partition.
+/// Partition size statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionStats {
     /// Registered workers.
@@ -70,7 +69,7 @@ pub struct PartitionStats {
     pub copies: usize,
     /// Size of the index, which counts each block once.
     pub index: IndexStats,
-    /// Memory of the index and of the workers' names for blocks, in bytes.
+    /// Memory used by the index and the workers' block names, in bytes.
     pub bytes: usize,
 }
 
@@ -97,7 +96,7 @@ impl Partition {
         }
     }
 
-    /// Returns the key of the partition.
+    /// Returns the partition key.
     pub fn key(&self) -> &PartitionKey {
         &self.key
     }
@@ -114,8 +113,8 @@ impl Partition {
         self.registry.current().entries().len()
     }
 
-    /// Records that a worker is alive at `now_ms`. Reports of blocks record this too. After the worker is unregistered,
-    /// explanations of misses state the latest such time as the time of the loss.
+    /// Records that a worker is alive at `now_ms`. Block reports also record this. After the worker is unregistered, miss
+    /// explanations use its last-seen time as the time its blocks were lost.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -133,7 +132,7 @@ impl Partition {
         Ok(())
     }
 
-    /// Returns the number of publishers that report blocks of a worker.
+    /// Returns the number of publishers that report blocks for a worker.
     pub fn publisher_count(&self, worker: &WorkerKey) -> usize {
         self.registry.current().entries_of(worker).len()
     }
@@ -155,7 +154,7 @@ impl Partition {
         held
     }
 
-    /// Returns the numbers of workers and blocks in the partition, and its memory. The call locks each worker in turn.
+    /// Returns the partition's worker count, block count and memory usage. Locks one worker at a time.
     pub fn stats(&self) -> PartitionStats {
         let worker_list = Arc::clone(&self.registry.current());
         // A worker has one entry for each publisher that reports its blocks, and an entry has one name for each block.
@@ -178,9 +177,9 @@ impl Partition {
         Ok(())
     }
 
-    /// Completes the removal of a worker that the caller has taken out of the worker list. Removes the worker's blocks
-    /// from the index, remembers the worker for the explanation of misses, and frees its member numbers in the index.
-    /// Returns the number of blocks that the worker held.
+    /// Finishes removing a worker that the caller has taken off the worker list. Removes the worker's blocks from the index,
+    /// remembers the worker for miss explanations, and frees its member numbers. Returns the number of blocks that the worker
+    /// held.
     pub(in crate::catalog) fn retire_worker(&self, worker: &PartitionWorker) -> usize {
         let mut state = worker.lock();
         state.is_removed = true;
@@ -219,7 +218,7 @@ impl Partition {
         self.removed_workers.lock()
     }
 
-    /// Locks the reason and the time in milliseconds of the latest loss of any worker's state in this partition.
+    /// Locks the partition's most recent worker state loss: its reason and its time in milliseconds.
     pub(in crate::catalog) fn last_state_loss(&self) -> MutexGuard<'_, Option<(StateLoss, u64)>> {
         self.last_state_loss.lock()
     }

@@ -1,8 +1,8 @@
-//! Recovery of the blocks that a worker has stored before the router followed its events.
+//! Recovery of blocks that a worker stored before the router subscribed to its events.
 //!
-//! An engine publishes a block once, and can repeat only its latest events. A new router therefore never receives an old
-//! system prompt, and the blocks after it are *orphans*: the index has them under the engine's hashes, which no query
-//! uses. A prompt with both its tokens and the engine's hashes provides the missing link.
+//! An engine publishes a block once, and can replay only its latest events. A new router therefore never receives an old
+//! system prompt, and the blocks after it are *orphans*: the index has them under the engine's hashes, which no query uses. A
+//! prompt with both its tokens and the engine's hashes provides the missing link.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use crate::catalog::worker::{PartitionWorker, PartitionWorkerState};
 use crate::catalog::{AppliedBlocks, ChangeError, StoredBlocks};
 
 impl Partition {
-    /// Identifies the orphans in a prompt by their tokens, for each worker that has some in GPU memory. The worker also
-    /// gets all earlier blocks of the prompt, because vLLM and SGLang evict a block only after its successors.
+    /// Identifies the orphans in a prompt by their tokens, for each worker that has some in GPU memory. The worker is also
+    /// credited with all earlier blocks in the prompt, because vLLM and SGLang evict a block only after its successors.
     ///
-    /// `prompt` has no parent. Its hashes are those with which the engines name its blocks in their events.
+    /// `prompt` has no parent. Its hashes are the block hashes that the engines use in their events.
     ///
     /// *Units*: `now_ms` is in milliseconds of a monotonic clock.
     pub fn resolve_orphans(&self, prompt: &StoredBlocks<'_>, now_ms: u64) {
@@ -40,7 +40,7 @@ impl Partition {
         }
     }
 
-    /// Adds the blocks of a prompt to the GPU memory of a worker, up to the last orphan that the worker has there.
+    /// Records a prompt's blocks in a worker's GPU tier, up to the last orphan that the worker has there.
     fn add_up_to_last_orphan(
         &self,
         worker: &PartitionWorker,

@@ -1,4 +1,4 @@
-//! The workers that have left a partition, for the explanation of misses.
+//! Workers that have left a partition, kept for miss explanations.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub(in crate::catalog) struct RemovedWorkers(VecDeque<RemovedWorker>);
 pub(in crate::catalog) struct RemovedWorker {
     pub(in crate::catalog) key: WorkerKey,
     pub(in crate::catalog) number: WorkerNumber,
-    /// Time of the worker's last sign of life.
+    /// When the worker was last seen.
     pub(in crate::catalog) at_ms: u64,
 }
 

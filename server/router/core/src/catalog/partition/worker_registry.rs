@@ -1,9 +1,9 @@
-//! The workers of a partition, and their members in the index.
+//! A partition's workers and their index members.
 //!
-//! Queries use an immutable list of workers until there is a newer one. A member number passes from one worker to
-//! another in this order: a list without the first worker is published, the index removes the first worker's blocks,
-//! the number is freed, and a list with the second worker is published. If the list is still current after a query,
-//! the query has not mixed up two workers.
+//! Queries use an immutable worker list until a newer one is published. A member number passes from one worker to another in
+//! this order: a list without the first worker is published, the index removes the first worker's blocks, the number is
+//! freed, and a list with the second worker is published. If the list is still current after a query, the query has not mixed
+//! up two workers.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -15,8 +15,8 @@ use crate::index::Member;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, RwLock, RwLockReadGuard};
 
-/// Counter for the versions of worker lists. Each list of any partition has its own version. No other data depends on
-/// their order, so `Relaxed` is enough.
+/// Version counter for worker lists. Versions are unique across partitions. No other data depends on their order, so
+/// `Relaxed` is enough.
 static VERSIONS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
 
 /// The workers at one time, ordered by key.

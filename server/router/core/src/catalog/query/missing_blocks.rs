@@ -1,7 +1,7 @@
-//! Explanations of missing blocks, from the history of each worker.
+//! Cache miss explanations, based on each worker's history.
 //!
-//! The partition remembers each block that a worker removed. If a worker loses all of its blocks at once, the partition
-//! remembers only this event, not the blocks.
+//! The partition records each block that a worker removes. If a worker loses all its blocks in one event, the partition
+//! records only that event, not the individual blocks.
 
 use hearth_proto::Tier;
 
@@ -19,7 +19,7 @@ const _: () = assert!(QUERY_BLOCKS_MAX <= HOLE_PROBES_MAX);
 /// Eviction records whose memory is prefetched before they are written.
 const PREFETCHED_RECORDS: usize = 8;
 
-/// The removal of a block from the last tier of a worker.
+/// A block's removal from the last tier in which a worker held it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorkerEviction {
     /// The worker; `None` if it is no longer remembered.
@@ -30,7 +30,7 @@ pub struct WorkerEviction {
     pub at_ms: u64,
 }
 
-/// The reason why the match of a worker ends at a block.
+/// Why a worker's prefix match ends at a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrefixEnd {
     /// The worker whose cached prefix ends at this block.
@@ -65,8 +65,8 @@ pub enum MissCause {
 }
 
 impl Partition {
-    /// Records why the partition loses its knowledge of a worker's blocks, so that later misses can be explained. The
-    /// call removes no blocks: the caller calls [`Self::clear_worker`] afterwards.
+    /// Records why the partition loses track of a worker's blocks, so that later misses can be explained. The call removes no
+    /// blocks: the caller calls [`Self::clear_worker`] afterwards.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -86,13 +86,12 @@ impl Partition {
     /// Returns the time of the latest eviction record that the history has dropped for lack of space, or `None` if it
     /// has dropped none. A block without a record may have been evicted up to that time.
     ///
-    /// *Units*: milliseconds of the clock of the reports.
+    /// *Units*: milliseconds on the clock used for reports.
     pub fn forgotten_until_ms(&self) -> Option<u64> {
         self.eviction_history.forgotten_until_ms()
     }
 
-    /// Records why and when the partition has lost some or all of a worker's blocks, for the explanation of later
-    /// misses.
+    /// Records why and when the partition lost some or all of a worker's blocks, to explain later misses.
     pub(in crate::catalog) fn note_state_loss(
         &self,
         state: &mut PartitionWorkerState,
@@ -111,7 +110,7 @@ impl Partition {
     /// milliseconds. The reason is the block's eviction to free the router's memory, or else the latest loss of any
     /// worker's state.
     ///
-    /// `block` is a position in the chain of `query`, and `result` is the result of that query.
+    /// `block` is a position in `query`'s chain, and `result` is that query's result.
     pub fn state_loss(
         &self,
         query: Query<'_>,
@@ -122,8 +121,8 @@ impl Partition {
         self.memory_eviction(hash).or(*self.last_state_loss())
     }
 
-    /// Returns the latest removal of a block by any worker, or `None` if the history has no record of one. `block` is a
-    /// position in the chain of `query`, and `result` is the result of that query.
+    /// Returns a block's most recent removal by any worker, or `None` if the history has none. `block` is a position in
+    /// `query`'s chain, and `result` is that query's result.
     pub fn last_eviction(
         &self,
         query: Query<'_>,
@@ -137,10 +136,10 @@ impl Partition {
         Some(WorkerEviction { worker: self.worker_key(worker), tier, at_ms })
     }
 
-    /// Returns the time at which a worker has last evicted a block or emptied its cache; `None` if the partition has no
-    /// record of either. `block` is a position in the chain of `query`, and `result` is the result of that query.
+    /// Returns when a worker last evicted a block or cleared its cache, or `None` if the partition has no record of either.
+    /// `block` is a position in `query`'s chain, and `result` is that query's result.
     ///
-    /// *Units*: milliseconds of the clock of the reports.
+    /// *Units*: milliseconds on the clock used for reports.
     pub fn evicted_at_ms(
         &self,
         query: Query<'_>,
@@ -160,7 +159,7 @@ impl Partition {
         times_ms.max()
     }
 
-    /// Explains why the match of each worker ends before the end of the chain. `result` is the result of the same query.
+    /// Explains why each worker's match stops short of the full chain. `result` must come from the same query.
     ///
     /// A worker has one entry for its first missing block. If it holds blocks after that gap, it has a second entry for
     /// the first of them. A recently unregistered worker has an entry for block 0.

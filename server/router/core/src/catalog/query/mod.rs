@@ -1,4 +1,4 @@
-//! Queries of a partition: how many blocks of a chain each worker holds.
+//! Partition queries: how many blocks of a chain each worker holds.
 
 mod missing_blocks;
 mod result;
@@ -14,15 +14,15 @@ use super::hashes;
 use super::partition::Partition;
 use crate::index::PrefixMatches;
 
-/// Maximum number of blocks in one query. It allows a prompt of a million tokens in blocks of 16.
+/// Maximum blocks per query: enough for a million-token prompt with 16-token blocks.
 pub(in crate::catalog) const QUERY_BLOCKS_MAX: usize = 65_536;
-/// Maximum number of attempts of a query that races with the addition or removal of workers. After the last attempt,
-/// the query locks the worker list.
+/// Maximum attempts for a query that races with workers being added or removed. After the last attempt, the query locks the
+/// worker list.
 pub(in crate::catalog) const QUERY_ATTEMPTS_MAX: usize = 4;
 
 const _: () = assert!(CHAIN_BLOCKS_MAX <= QUERY_BLOCKS_MAX);
 
-/// A chain, identified in one of the ways that are common among routers.
+/// A block chain, in one of the forms that routers commonly use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Query<'a> {
     /// The tokens of a prompt. Tokens after the last whole block are ignored.
@@ -39,7 +39,7 @@ pub enum Query<'a> {
     LocalHashes(&'a [u64]),
 }
 
-/// A query that is refused.
+/// Why a query was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryError {
     /// The chain has too many blocks. The caller queries its first blocks.
@@ -59,13 +59,13 @@ impl Classified for QueryError {
 }
 
 impl Partition {
-    /// Finds how many blocks of a chain each worker holds, and replaces the content of `result`.
+    /// Finds how many blocks of a chain each worker holds, and overwrites `result`.
     ///
-    /// The call does not wait for reports. It waits for workers that are added or removed only after several failed
-    /// attempts. Blocks of a report that is being applied may be found or not.
+    /// The call does not wait for reports. It waits for workers that are added or removed only after several failed attempts.
+    /// Blocks from a concurrent report may or may not be found.
     ///
     /// # Errors
-    /// [`QueryError`]; `result` is empty then.
+    /// [`QueryError`]; `result` is left empty.
     pub fn query(&self, query: Query<'_>, result: &mut QueryResult) -> Result<(), QueryError> {
         result.reset(self.key().block_size());
         self.index.set_now(self.memory.now_s());

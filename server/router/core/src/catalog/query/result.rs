@@ -1,4 +1,4 @@
-//! The result of a query, in memory that is reused.
+//! Reusable query results.
 
 use std::sync::Arc;
 
@@ -7,10 +7,10 @@ use crate::catalog::partition::{WorkerEntry, WorkerList, by_worker};
 use crate::catalog::worker::ResultSlot;
 use crate::index::PrefixMatches;
 
-/// The number of blocks of a chain that each worker of a partition holds.
+/// How many blocks of a chain each worker in a partition holds.
 ///
-/// Callers reuse one result for many queries. A query then allocates no memory, unless the workers have changed or
-/// the chain is longer than all before.
+/// Callers reuse one result for many queries. A query then allocates no memory, unless the workers have changed or the chain
+/// is longer than any earlier one.
 #[derive(Debug, Default)]
 pub struct QueryResult {
     pub(in crate::catalog) worker_list: Option<Arc<WorkerList>>,
@@ -26,8 +26,7 @@ pub struct QueryResult {
     block_size: u32,
 }
 
-/// The number of blocks that a worker holds from the start of a chain, without a gap. Each count includes the one
-/// before it.
+/// The length in blocks of the contiguous prefix that a worker holds, per level. Each count includes the previous one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TierPrefix {
     /// Blocks in GPU memory.
@@ -38,7 +37,7 @@ pub struct TierPrefix {
     pub disk_blocks: u32,
 }
 
-/// The match of one worker.
+/// One worker's prefix match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerMatch<'a> {
     /// The worker that holds the matching prefix.
@@ -47,8 +46,8 @@ pub struct WorkerMatch<'a> {
     pub prefix: TierPrefix,
 }
 
-/// The match of one instance, in the terms of Mooncake's RFC #1403 and Dynamo's indexer: for each level, the tokens
-/// of its best rank.
+/// One instance's prefix match, as defined by Mooncake's RFC #1403 and Dynamo's indexer: for each level, the tokens matched
+/// by its best rank.
 #[derive(Clone, Copy, Debug)]
 pub struct InstanceMatch<'a> {
     /// Name of the engine instance, which may have several data-parallel ranks.
@@ -65,7 +64,7 @@ pub struct InstanceMatch<'a> {
     entries: &'a [WorkerEntry],
 }
 
-/// The match of one rank of an instance.
+/// The prefix match for one rank in an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankMatch {
     /// Number of the data-parallel rank within its instance.
@@ -181,7 +180,7 @@ impl QueryResult {
 }
 
 impl TierPrefix {
-    /// Returns the maximum of both for each level.
+    /// Returns the per-level maximum of the two prefixes.
     #[inline]
     #[must_use]
     pub fn max(self, other: Self) -> Self {
@@ -194,7 +193,7 @@ impl TierPrefix {
 }
 
 impl InstanceMatch<'_> {
-    /// Returns the match of each data-parallel rank of the instance. Mooncake and Dynamo call this field `dp`.
+    /// Returns the match for each data-parallel rank in the instance. Mooncake and Dynamo call this field `dp`.
     pub fn ranks(&self) -> impl Iterator<Item = RankMatch> {
         let Self { result, entries, .. } = self;
         by_worker(entries).map(|entries| {

@@ -1,8 +1,7 @@
-//! The hashes by which one worker names its blocks.
+//! One worker's block names: the hashes that its engine uses for them.
 //!
-//! An engine uses its own hashes when it removes blocks or appends others to them. The names belong to the worker
-//! that uses them. Two engines may use one hash for different blocks, by accident or because one of them is faulty,
-//! without affecting each other.
+//! An engine uses its own hashes when it removes blocks or appends others to them. Names are scoped to a worker, so two
+//! engines may use one hash for different blocks, by accident or because one of them is faulty, without affecting each other.
 
 use hearth_proto::Tier;
 
@@ -11,10 +10,10 @@ use super::tiers::Tiers;
 
 /// Flag beside the tiers of a name: the block is identified by its tokens.
 const TOKEN_HASH: u8 = 1;
-/// The flags of a seed and of a count of copies. They have no meaning, but the table takes zero for an empty slot.
+/// The flags stored with a seed or a copy count. They have no meaning, but the table treats zero as an empty slot.
 const SEED_FLAGS: u8 = 1;
 
-/// Names that are prefetched together: about as many memory accesses as a processor handles at once.
+/// Names prefetched together: about as many memory accesses as a CPU handles concurrently.
 const PREFETCHED: usize = 32;
 
 /// What the catalog records for one of the engine's hashes: the block in the index that it stands for, and its tiers.
@@ -64,8 +63,8 @@ pub(in crate::catalog) struct BlockNames {
     by_hash: LinearHashTable,
     /// The seeds for blocks of chains with a salt, by the worker's hash.
     seeds: LinearHashTable,
-    /// The number of further copies in GPU memory, by the worker's hash. vLLM keeps a copy for each request that has computed
-    /// a block, and reports the removal of each.
+    /// The number of extra copies in GPU memory, keyed by the worker's hash. vLLM keeps a copy for each request that computed
+    /// a block, and reports each removal.
     gpu_copies: LinearHashTable,
 }
 
@@ -287,7 +286,7 @@ impl BlockNames {
         self.gpu_copies.clear();
     }
 
-    /// Removes the seeds of blocks that have no names any more, and the copies of those that have left GPU memory.
+    /// Removes the seeds for blocks that no longer have names, and the copy counts for blocks that have left GPU memory.
     fn forget_stale_values(&mut self) {
         let Self { by_hash, seeds, gpu_copies } = self;
         let is_in_gpu =

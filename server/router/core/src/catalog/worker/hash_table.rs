@@ -1,7 +1,7 @@
-//! Hash table whose memory is always proportional to its entries.
+//! Hash table whose memory usage is always proportional to its entry count.
 //!
-//! It consists of buckets that grow and shrink individually. The number of buckets follows the number of entries, one
-//! by one: a new bucket takes over half of the entries of the bucket with the same low bits.
+//! Buckets grow and shrink individually. The bucket count follows the entry count, one bucket at a time: a new bucket takes
+//! half the entries from the bucket with the same low bits.
 //!
 //! *Source*: W. Litwin, "Linear hashing: a new tool for file and table addressing", VLDB 1980.
 
@@ -180,8 +180,8 @@ impl LinearHashTable {
         if number < self.buckets.len() { number } else { number & (mask >> 1) }
     }
 
-    /// Splits or merges buckets until the average bucket has between about half of `BUCKET_ENTRIES` and all of them.
-    /// The distance between both limits keeps a table from splitting and merging in turn.
+    /// Splits or merges buckets until the average bucket has between about half of `BUCKET_ENTRIES` and all of them. The gap
+    /// between the limits keeps the table from alternating between splits and merges.
     #[inline]
     fn adjust_bucket_count(&mut self) {
         while self.len > self.buckets.len() * BUCKET_ENTRIES {

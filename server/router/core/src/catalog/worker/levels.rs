@@ -1,4 +1,4 @@
-//! Members of the index that represent the levels of one worker.
+//! The index members that represent one worker's levels.
 
 use super::LEVELS;
 use crate::index::Member;

@@ -1,4 +1,4 @@
-//! The state of one worker in a partition.
+//! Per-worker state within a partition.
 
 mod block_names;
 mod hash_table;
@@ -34,7 +34,7 @@ pub(in crate::catalog) struct PartitionWorkerState {
     pub(in crate::catalog) names: BlockNames,
     /// True after the worker was unregistered.
     pub(in crate::catalog) is_removed: bool,
-    /// The reason and time of the last loss of the worker's state.
+    /// Why and when the worker's state was last lost.
     pub(in crate::catalog) last_loss: Option<(StateLoss, u64)>,
     /// Scratch memory for the blocks of one report.
     pub(in crate::catalog) scratch_blocks: Vec<u64>,
@@ -68,7 +68,7 @@ impl PartitionWorker {
         self.number
     }
 
-    /// Returns the time of the last sign of life.
+    /// Returns when the worker was last seen.
     pub(in crate::catalog) fn last_seen_ms(&self) -> u64 {
         self.last_seen_ms.load(Ordering::Relaxed)
     }

@@ -1,6 +1,6 @@
-//! Reasons why a partition no longer knows the blocks of a worker.
+//! Reasons why a partition loses track of a worker's blocks.
 
-/// The reason why the partition lost its state of a worker.
+/// Why the partition lost a worker's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateLoss {
     /// The worker removed all blocks from one tier or from all.
@@ -18,7 +18,7 @@ pub enum StateLoss {
 }
 
 impl StateLoss {
-    /// Returns a short description for people.
+    /// Returns a short human-readable description.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Cleared => "the engine cleared its cache",

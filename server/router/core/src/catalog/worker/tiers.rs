@@ -1,4 +1,4 @@
-//! Sets of tiers, and the levels at which queries report them.
+//! Tier sets, and the levels at which queries report them.
 
 use hearth_proto::Tier;
 

@@ -1,8 +1,8 @@
-//! The body of a run: consecutive blocks of a chain, and the intervals that members hold.
+//! Run bodies: consecutive blocks of a chain, and the intervals that members hold.
 //!
-//! A body is one array: a header, entries, and the hashes of the blocks in the order of the chain. Each entry states
-//! one interval and the members that hold it. A member with gaps is in several entries. A hash never moves or changes
-//! within a body, so a reader that has found a block can read the entries while writers change other parts.
+//! A body is one array: a header, entries, and the block hashes in chain order. Each entry records one interval and the
+//! members that hold it. A member with gaps is in several entries. A hash never moves or changes within a body, so a reader
+//! that has found a block can read the entries while writers change other parts.
 //!
 //! A member that moves from one entry to another is in both for a while. The writer increments the move counter
 //! before it removes the member from the first entry. A reader that sees the same counter before and after has
@@ -23,13 +23,13 @@ use crate::sync::epoch::OwnedWords;
 pub(in crate::index) const BLOCKS_MAX: usize = 1 << OFFSET_BITS;
 /// Initial capacity for entries. Most blocks are held by one or two members.
 pub(in crate::index) const ENTRIES_MIN: usize = 2;
-/// Words in the header. The first word has the number of blocks in its low half, and the capacity for entries in 31
-/// bits of its high half. The second word is the move counter.
+/// Header size in words. The first word has the block count in its low half, and the entry capacity in 31 bits of its high
+/// half. The second word is the move counter.
 const HEADER_WORDS: usize = 2;
 const MOVES_WORD: usize = 1;
-/// Position of the capacity for entries in the first word of the header.
+/// Bit position of the entry capacity in the first header word.
 const ENTRY_CAPACITY_SHIFT: u32 = 32;
-/// Flag in the first word of the header: a member reported one of these blocks after a different block.
+/// Flag in the first header word: a member reported one of these blocks after a different block.
 ///
 /// One of the reports is wrong, so a hash no longer implies the blocks before it, and a member that holds blocks on
 /// both sides may hold two different chains.
@@ -41,7 +41,7 @@ pub(in crate::index) struct RunBody<'g> {
     words: &'g [AtomicU64],
 }
 
-/// The number of entries and of blocks that fit into a body.
+/// How many entries and blocks fit in a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::index) struct BodyCapacity {
     pub(in crate::index) entries: usize,
@@ -177,11 +177,11 @@ impl<'g> RunBody<'g> {
         pairs.take_while(|(run_hash, chain_hash)| run_hash.load(Ordering::Relaxed) == **chain_hash).count()
     }
 
-    /// Prepares the comparison of this run with a chain, from a block that both contain: at `offset` in the run, and at
-    /// `chain_offset` in the chain. `expected_common` estimates the number of equal blocks. The comparison adds the
-    /// positions at which the chain may continue in other runs to `pending`.
+    /// Prepares to compare this run with a chain, starting at a block that both contain: at `offset` in the run, and at
+    /// `chain_offset` in the chain. `expected_common` estimates the number of equal blocks. The comparison adds the positions
+    /// at which the chain may continue in other runs to `pending`.
     ///
-    /// The caller reads the held intervals first, so that the length of the run that is read here covers them.
+    /// The caller reads the held intervals first, so that the run length read here covers them.
     #[inline]
     pub(in crate::index) fn divergence<'a>(
         self,
@@ -234,9 +234,9 @@ impl<'g> RunBody<'g> {
         self.hashes().iter().map(|hash| hash.load(Ordering::Relaxed))
     }
 
-    /// Creates the body of a new run from the blocks at the offsets `range` of this run, with the intervals that
-    /// members hold of them. `hashes` has the hashes of all blocks of this run. `kept_members` is called for each
-    /// interval of the new body, and returns the members that keep the interval.
+    /// Creates a new run body from this run's blocks at the offsets `range`, with their held intervals. `hashes` has all this
+    /// run's block hashes. `kept_members` is called for each interval in the new body, and returns the members that keep the
+    /// interval.
     pub(in crate::index) fn extract(
         self,
         range: Range<u32>,
@@ -399,8 +399,8 @@ impl<'g> RunBody<'g> {
         held_blocks
     }
 
-    /// Returns an existing entry that the members of `interval` can join: an entry with the same range of blocks, for
-    /// the same group of member numbers.
+    /// Returns an existing entry that the members of `interval` can join: an entry with the same block range and member
+    /// group.
     fn mergeable_entry(self, interval: HeldInterval) -> Option<&'g AtomicU64> {
         self.entries().iter().find(|word| interval.is_mergeable(word.load(Ordering::Relaxed)))
     }
@@ -418,8 +418,8 @@ impl<'g> RunBody<'g> {
         BodyCapacity { entries: self.entry_capacity(), blocks: self.hash_slots().len() }
     }
 
-    /// Estimates which words of a body have the hashes of `blocks`, so that they can be prefetched without reading the
-    /// header. The estimate is exact for a body with the initial capacity for entries, which most runs have.
+    /// Estimates which body words hold the hashes of `blocks`, so that they can be prefetched without reading the header. The
+    /// estimate is exact for a body with the initial entry capacity, which most runs have.
     pub(in crate::index) fn expected_words(blocks: Range<u32>) -> Range<usize> {
         let first = HEADER_WORDS + ENTRIES_MIN;
         first + blocks.start as usize..first + blocks.end as usize

@@ -1,7 +1,7 @@
 //! Intervals of a run that members hold, packed into words.
 //!
-//! One word covers up to 28 members, because many members hold the same blocks. From its lowest bits to its highest,
-//! a word has one bit for each member, the number of their group, the offset of the first block, and that of the last.
+//! One word covers up to 28 members, because many members hold the same blocks. From its lowest bits to its highest, a word
+//! has one bit per member, the group number, the first block's offset, and the last block's offset.
 
 use std::ops::Range;
 

@@ -1,6 +1,6 @@
-//! The runs of an index, by number.
+//! An index's runs, addressed by run number.
 //!
-//! The number of a deleted run may be assigned to another one at any time, so readers check the hashes in the body.
+//! A deleted run's number may be reused at any time, so readers verify the hashes in the body.
 
 mod body;
 mod holders;
@@ -19,7 +19,7 @@ pub(in crate::index) use holders::{HeldInterval, MemberSet};
 /// Runs in the first array. Each further array has as many runs as all arrays before it together.
 const FIRST_ARRAY_RUNS: u32 = 1 << FIRST_ARRAY_BITS;
 const FIRST_ARRAY_BITS: u32 = 8;
-/// Size in bits of the position of a block in its run.
+/// Width in bits of a block's offset within its run.
 pub(in crate::index) const OFFSET_BITS: u32 = 12;
 /// Size of a run number in bits.
 pub(in crate::index) const RUN_NUMBER_BITS: u32 = 28;

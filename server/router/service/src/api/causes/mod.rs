@@ -1,4 +1,4 @@
-//! Causes of misses according to the records of this node. The module `explain` also asks other nodes.
+//! Miss causes according to this node's records. The `explain` module also queries other nodes.
 
 pub(super) mod reasons;
 
@@ -13,16 +13,15 @@ use super::lookup_result::LookupResult;
 use super::stored::StoredSegments;
 use crate::node::LocalNode;
 
-/// Finds the cause of a miss in the eviction records of the chain's partition and of this node's store.
+/// Finds a miss's cause in the eviction records kept by the chain's partition and by this node's store.
 #[derive(Clone)]
 pub(crate) struct MissCauses {
     pub(crate) node: Arc<LocalNode>,
 }
 
 impl MissCauses {
-    /// Returns the reason for the first block of a chain that no worker holds and no node can provide, or `None` if no
-    /// block is missing. The function uses only the records of this node, so that lookups and placements need no
-    /// further call.
+    /// Returns the reason for the first block of a chain that no worker holds and no node can provide, or `None` if no block
+    /// is missing. The function uses only this node's records, so that lookups and placements need no further call.
     pub(super) fn explain_miss(
         &self,
         chain_query: &ChainQuery<'_>,
@@ -43,9 +42,9 @@ impl MissCauses {
         Some(self.explain_missing_block(query, lookup, block))
     }
 
-    /// Returns why the prefix that is stored on the nodes ends at `block`, for a chain of which no worker holds more.
-    /// Nodes store whole segments, so the cause is the latest eviction of the segment that begins there. Returns `None`
-    /// if the remaining blocks are no complete segment, because engines store those only at the end of a prompt.
+    /// Returns why the stored prefix ends at `block`, when no worker holds more of the chain. Nodes store whole segments, so
+    /// the cause is the latest eviction of the segment that starts there. Returns `None` if the remaining blocks do not form
+    /// a complete segment, because engines store partial segments only at the end of a prompt.
     fn explain_end_of_stored_prefix(
         &self,
         query: Query<'_>,
@@ -68,9 +67,9 @@ impl MissCauses {
         Some(eviction.unwrap_or_else(|| self.never_stored(lookup, block, String::new())))
     }
 
-    /// Returns the cause for the missing block at this position of the chain. The cause is the block's latest eviction
-    /// by a worker or by this node. Without one, it is a loss of the router's state that may have hidden the block, or
-    /// else that the block was never stored.
+    /// Returns the cause for the missing block at this position in the chain. The cause is the block's latest eviction by a
+    /// worker or by this node. Without one, it is a router state loss that may have hidden the block, or else that the block
+    /// was never stored.
     fn explain_missing_block(&self, query: Query<'_>, lookup: &LookupResult<'_>, block: usize) -> Miss {
         let store_eviction =
             lookup.segment_key(block).and_then(|key| self.store_eviction(lookup, key, block));
@@ -88,7 +87,7 @@ impl MissCauses {
         self.never_stored(lookup, block, String::new())
     }
 
-    /// Returns why the prefixes of the workers that publish events end.
+    /// Returns why the prefix ends on each worker that publishes events.
     pub(super) fn explain_worker_ends(&self, query: Query<'_>, lookup: &LookupResult<'_>) -> Vec<Miss> {
         let Some((partition, result)) = lookup.events else { return Vec::new() };
         let mut misses = Vec::new();
@@ -102,9 +101,9 @@ impl MissCauses {
         misses
     }
 
-    /// Returns the reason for a block of which no eviction is recorded. If the partition has dropped old records, the
-    /// reason includes their time, because the block may have been evicted before it. `holder` names the worker or node
-    /// that lacks the block, and is empty if the reason concerns all of them.
+    /// Returns the reason for a block with no recorded eviction. If the partition has dropped old records, the reason
+    /// includes their time, because the block may have been evicted before it. `holder` names the worker or node that is
+    /// missing the block, and is empty if the reason concerns all of them.
     fn never_stored(&self, lookup: &LookupResult<'_>, block: usize, holder: String) -> Miss {
         let forgotten_ms = lookup.events.and_then(|(partition, _)| partition.forgotten_until_ms());
         reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.node.clock.unix_ms_at(at_ms)))

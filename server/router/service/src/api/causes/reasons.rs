@@ -1,4 +1,4 @@
-//! Conversion of eviction records and other causes of missing blocks to the wire format.
+//! Conversion of eviction records and other miss causes to the wire format.
 
 use hearth_cluster::OfflineReplica;
 use hearth_proto::hex;
@@ -75,8 +75,8 @@ pub(in crate::api) fn evicted_by_worker(block: usize, eviction: &WorkerEviction,
     }
 }
 
-/// Converts the reason why the prefix of a worker ends to the wire format. Returns `None` if the worker is not known to
-/// have ever held the block. The caller then uses [`never_stored`].
+/// Converts the reason why a worker's prefix ends to the wire format. Returns `None` if the worker is not known to have ever
+/// held the block. The caller then uses [`never_stored`].
 pub(in crate::api) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
     let worker = worker_name(&end.worker);
     match end.cause {
@@ -92,7 +92,7 @@ pub(in crate::api) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> 
     }
 }
 
-/// Returns the reason for a chain of which another partition of the model holds more.
+/// Returns the miss reason for when another partition with the same model holds more of the chain.
 pub(in crate::api) fn in_other_partition(
     block: usize,
     own: &PartitionKey,

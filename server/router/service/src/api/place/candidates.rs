@@ -1,4 +1,4 @@
-//! The workers among which a request is placed.
+//! The candidate workers for a placement.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
 /// The workers whose costs a placement compares.
 pub(super) struct PlacementCandidates {
     pub(super) workers: Vec<WorkerCandidate>,
-    /// The name of each worker, in the order of `workers`.
+    /// The worker names, in the same order as `workers`.
     pub(super) names: Vec<WorkerKey>,
 }
 
@@ -23,7 +23,7 @@ pub(super) struct CandidateFilter<'a> {
     pub(super) instances: &'a [String],
     /// Whether the caller knows that these instances run, even if the router does not know them.
     pub(super) are_healthy: bool,
-    /// The worker of the session's previous turn, which is compared even in a large fleet.
+    /// The worker that served the session's previous turn. It is compared even in a large fleet.
     pub(super) previous_worker: Option<WorkerId>,
     /// The name of that worker, if the request states it.
     pub(super) stated_worker: Option<WorkerKey>,
@@ -103,7 +103,8 @@ impl<'a> CandidateFilter<'a> {
         Ok((allowed, without_worker.map(|(name, _)| name).collect()))
     }
 
-    /// Returns the workers that only the caller knows: rank 0 of each unknown instance, and the rank of the previous turn.
+    /// Returns the workers that only the caller knows: rank 0 of each unknown instance, and the rank that served the previous
+    /// turn.
     fn unknown_workers(
         &self,
         known: &[WorkerHoldings<'_>],

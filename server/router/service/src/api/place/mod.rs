@@ -1,4 +1,4 @@
-//! The `PlacePrompt` and `ReportCompletion` calls: selection of a worker, and the end of its reservation.
+//! The `PlacePrompt` and `ReportCompletion` calls, which select a worker and release its reservation.
 
 mod candidates;
 
@@ -37,7 +37,7 @@ pub(super) fn placed_worker(placed: &PlacePromptResponse) -> PlacedWorker {
     PlacedWorker { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
 }
 
-/// Selects workers for requests, and begins and ends their reservations in the fleet.
+/// Selects workers for requests, and creates and releases their reservations in the fleet.
 pub(crate) struct Placer {
     pub(crate) lookup: Arc<PrefixLookup>,
     pub(crate) causes: MissCauses,
@@ -47,8 +47,8 @@ pub(crate) struct Placer {
 }
 
 impl Placer {
-    /// Answers `PlacePrompt`: looks up the prompt, and selects the worker with the lowest expected cost. Unless the
-    /// request is a dry run, also reserves that worker, and records the request in the metrics and the usage tables.
+    /// Handles `PlacePrompt`: looks up the prompt, and selects the worker with the lowest expected cost. Unless the request
+    /// is a dry run, also reserves that worker, and records the request in the metrics and the usage tables.
     pub(crate) fn place(
         &self,
         namespace: NamespaceId,
@@ -129,7 +129,8 @@ impl Placer {
         Ok(candidates.names[placement.candidate_index].clone())
     }
 
-    /// Returns the request for the fleet, with what follows from the session's previous turn, and the workers to compare.
+    /// Returns the routing request for the fleet, including values derived from the session's previous turn, and the workers
+    /// to compare.
     fn prepare(
         &self,
         request: &PlacePromptRequest,
@@ -176,8 +177,9 @@ impl Placer {
         Ok((routing_request, candidates))
     }
 
-    /// Returns whether the worker of a session's previous `turn` may have more of that prompt than its events show. Its
-    /// events may be off, late or lost, or the prompt may have an image. An eviction or a restart since the turn rules that out.
+    /// Returns whether the worker that served a session's previous `turn` may have more of that prompt than its events show.
+    /// Its events may be disabled, late or lost, or the prompt may have an image. An eviction or a restart since the turn
+    /// rules that out.
     fn may_have_prompt(
         &self,
         turn: &SessionTurn,
@@ -212,9 +214,8 @@ impl Placer {
         evicted_ms.is_none_or(|at_ms| self.lookup.node.clock.now_ms().saturating_sub(at_ms) > turn_age_ms)
     }
 
-    /// Lets the fleet select one of the candidates and, unless the request is a dry run, reserve it. The response
-    /// includes the cost of every candidate if the request asks for an explanation. The caller fills in the field
-    /// `miss`.
+    /// Lets the fleet select one of the candidates and, unless the request is a dry run, reserve it. The response includes
+    /// every candidate's cost if the request asks for an explanation. The caller fills in the `miss` field.
     fn select_worker(
         &self,
         namespace: NamespaceId,
@@ -235,8 +236,8 @@ impl Placer {
         Ok(response)
     }
 
-    /// Answers `ReportCompletion`: records that a placed request, or only its prefill, has ended, so that it no longer
-    /// counts as load of its worker.
+    /// Handles `ReportCompletion`: records that a placed request, or only its prefill, has finished, so that it no longer
+    /// counts toward its worker's utilization.
     pub(crate) fn complete(
         &self,
         namespace: NamespaceId,
@@ -285,7 +286,7 @@ fn build_request(
     Ok(routing_request.with_output_tokens(request.output_tokens)?.with_expiry(expires_in_ms)?)
 }
 
-/// Returns the samples by which the next request of a session is compared with this one. A chain of hashes has none.
+/// Returns the samples used to compare the session's next request with this one. A hash-only chain has none.
 fn sample_prompt(chain_query: &ChainQuery<'_>, prompt_tokens: u32) -> PromptSamples {
     chain_query.tokens().map(|tokens| PromptSamples::of(tokens, prompt_tokens)).unwrap_or_default()
 }
@@ -327,7 +328,7 @@ fn block_bytes(request: &PlacePromptRequest, lookup: &LookupResult<'_>) -> Optio
 }
 
 impl PlacementCandidates {
-    /// Converts the decision of the fleet to the wire format, without the candidates, the miss and the turn.
+    /// Converts the fleet's decision to the wire format, without the candidates, the miss and the turn.
     fn response(&self, routing_request: &RoutingRequest, decision: RoutingDecision) -> PlacePromptResponse {
         let RoutingDecision { placement, reservation } = decision;
         // A plan leaves out the block with the last token, which is always computed.

@@ -1,8 +1,8 @@
 //! The KV events that Hearth's adapter forwards with its report call.
 //!
-//! Each response names the batch that the router needs next, and the adapter continues there. The events of a process
-//! are therefore one endless replay. A new router asks for batch 0, and a retried request is a duplicate. A restarted
-//! engine is another process, with another inbox.
+//! Each response names the batch that the router needs next, and the adapter continues there. A process's events are
+//! therefore one endless replay. A new router asks for batch 0, and a retried request is a duplicate. A restarted engine is
+//! another process, with another inbox.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::EventSink;
 use crate::tenancy::{NamespaceBudget, NamespacePermit};
 
-/// Limit of the batches of all engines that are not applied yet. An engine sends refused ones again.
+/// Size limit for unapplied batches across all engines. An engine resends rejected batches.
 const QUEUED_BYTES_MAX: usize = 256 << 20;
 
 /// The queues to the tasks that apply forwarded events, by the namespace and the name of the engine's process.
@@ -64,8 +64,8 @@ impl EventInboxes {
         }
     }
 
-    /// Passes batches to the task of their process, and returns the number of the next batch that it needs. Returns
-    /// `None` if the router does not follow the process, or has no memory for the batches.
+    /// Passes batches to their process's task, and returns the next sequence number that it needs. Returns `None` if the
+    /// router does not follow the process, or has no memory for the batches.
     ///
     /// *Cancel safety*: either all batches are delivered or none.
     pub(in crate::ingest) async fn deliver(

@@ -1,4 +1,4 @@
-//! Connection status of an event source, for `/workers`.
+//! Event source connection status, for `/workers`.
 
 use std::time::Instant;
 
@@ -29,8 +29,8 @@ impl SourceStatus {
         view.disconnected_at = None;
     }
 
-    /// Records that the connection has ended or could not be established, and why. Returns whether the state or the
-    /// reason has changed, so that the caller logs a repeated failure only once.
+    /// Records that the connection was closed or could not be established, and why. Returns whether the state or the reason
+    /// has changed, so that the caller logs a repeated failure only once.
     pub(super) fn set_disconnected(&self, reason: &str) -> bool {
         let mut view = self.0.lock();
         let is_new = view.is_connected || view.last_error.as_deref() != Some(reason);

@@ -1,5 +1,5 @@
-//! Subscriber to the KV events of one engine over ZMQ. It receives live batches, requests missed ones and
-//! detects whether the engine is alive.
+//! ZMQ subscriber for one engine's KV events. It receives live batches, requests missed ones and detects whether the engine
+//! is alive.
 //!
 //! An idle engine sends nothing, so silence does not indicate a failure. After a silent interval, the
 //! subscriber opens a test connection. If an engine is unreachable for some time, the router discards its
@@ -22,13 +22,13 @@ use crate::ingest::PublisherAddress;
 
 /// Pause between two attempts to connect to a publisher that was reachable recently.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
-/// Pause between two attempts to connect to a publisher that has not answered for a long time. A restarted engine needs
-/// a minute or more.
+/// Delay between connection attempts to a publisher that has not responded for a long time. An engine restart takes a minute
+/// or more.
 const PUBLISHER_RETRY_MAX: Duration = Duration::from_secs(8);
-/// Shortest time between two attempts after a failure, of all subscribers together. Registrations therefore cannot direct a
-/// flood of connections at another host.
+/// Minimum time between two retries, across all subscribers. Registrations therefore cannot direct a flood of connections at
+/// another host.
 const RETRY_SPACING: Duration = Duration::from_millis(5);
-/// Limit of the small batches of all publishers that wait for a replay to end.
+/// Size limit, across all publishers, for small batches that wait for a replay to finish.
 const WAITING_BATCHES_BYTES_MAX: usize = 64 << 20;
 
 const _: () = assert!(
@@ -67,7 +67,7 @@ impl AsRef<[u8]> for EventPayload {
     }
 }
 
-/// Reason why the connection to a publisher ended.
+/// Why the connection to a publisher was lost.
 #[derive(Debug, thiserror::Error)]
 enum ConnectionLost {
     #[error(transparent)]
@@ -104,12 +104,12 @@ impl ZmqSubscriber {
             self.sink.record_events_lost();
 
             if last_seen.is_some() {
-                // A publisher has answered at this address, so callers may read the actual cause in the status.
+                // A publisher has responded at this address, so callers may read the actual cause in the status.
                 self.report_disconnection(&cause.to_string(), &cause);
                 pause = PUBLISHER_RETRY;
             } else {
-                // The caller that registers an address must not learn which ports of other hosts are open, neither
-                // from the reason nor from the time of the failure.
+                // The caller that registers an address must not learn which ports are open on other hosts, from either the
+                // failure's reason or its timing.
                 let connect_deadline = started_at + Duration::from_millis(PUBLISHER_CONNECT_MS);
                 sleep_until(connect_deadline.into()).await;
                 let public_reason =
@@ -170,7 +170,7 @@ impl ZmqSubscriber {
             self.sink.status.update(stream.stats(), stream.is_behind());
 
             if let Err(cause) = self.process_next(stream, &mut actions, &mut sockets).await {
-                // The connection is still open, so the process has not ended, and its blocks remain valid.
+                // The connection is still open, so the process has not exited, and its blocks remain valid.
                 if matches!(cause, ConnectionLost::Unresponsive) {
                     *last_seen = Some(Instant::now());
                 }
@@ -179,8 +179,8 @@ impl ZmqSubscriber {
         }
     }
 
-    /// Takes the actions that the event stream has requested out of `actions`, and executes them in order. A failed
-    /// request for a replay may add new actions, so the caller repeats the call until none is left.
+    /// Takes the actions that the event stream has requested out of `actions`, and executes them in order. A failed replay
+    /// request may add new actions, so the caller repeats the call until none is left.
     async fn execute_actions(
         &mut self,
         stream: &mut EventStream<EventPayload>,

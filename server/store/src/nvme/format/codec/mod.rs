@@ -1,4 +1,4 @@
-//! Compression of payloads on NVMe: the numbers and the byte formats of the codecs.
+//! Payload compression on NVMe: codec ids and byte formats.
 //!
 //! ```text
 //! Raw        the payload
@@ -8,8 +8,7 @@
 //!            then that number of bytes: the piece itself, or an lz4 block, which is shorter
 //! ```
 //!
-//! The codecs have no checksums: the footer of a record has the crc of the payload, which readers verify
-//! after decoding (INV-BYTES).
+//! The codecs have no checksums: the record footer holds the payload crc, which readers verify after decoding (INV-BYTES).
 
 #[cfg(test)]
 mod tests;
@@ -18,11 +17,11 @@ use lz4_flex::block::{
     CompressTable, DecompressError, compress_into_with_table, decompress_into, get_maximum_output_size,
 };
 
-/// Length of a piece: the window of lz4, which finds no match further back.
+/// Piece length. It equals the lz4 window, beyond which lz4 finds no matches.
 const PIECE_BYTES: usize = 64 << 10;
 const PIECE_HEADER_BYTES: usize = 4;
-/// Set in the header of a piece that is stored as it is. Without it, the stored bytes would also decode to a
-/// payload of another length: that of the lz4 block.
+/// Set in the header of an uncompressed piece. Without this flag, the stored bytes would also decode to a payload with a
+/// different length, namely the lz4 block's length.
 const PLAIN: u32 = 1 << 31;
 /// lz4 must save at least 1/N of a piece, where N is this value. Otherwise the piece is stored uncompressed, because
 /// copying is faster than decompressing.
@@ -138,7 +137,7 @@ pub(crate) enum DecodeError {
     Trailing(usize),
 }
 
-/// Fills `payload` from the stored bytes of a record.
+/// Fills `payload` from a record's stored bytes.
 ///
 /// *Errors*: `stored`, which may be any bytes, does not encode exactly `payload.len()` bytes. The content of
 /// `payload` is then unspecified.
@@ -161,7 +160,7 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], payload: &mut [u8]) -> Result<
     if rest.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(rest.len())) }
 }
 
-/// Fills `piece` from the beginning of `stored` and returns the bytes that follow.
+/// Fills `piece` from the start of `stored` and returns the bytes that follow.
 fn decode_piece<'a>(stored: &'a [u8], piece: &mut [u8]) -> Result<&'a [u8], DecodeError> {
     let (header, rest) = stored.split_first_chunk::<PIECE_HEADER_BYTES>().ok_or(DecodeError::Truncated)?;
     let header = u32::from_le_bytes(*header);

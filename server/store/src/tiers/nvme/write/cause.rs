@@ -1,6 +1,6 @@
 //! Why the store writes to its drives.
 
-/// The reason for bytes that are written to a drive.
+/// Why bytes are written to a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteCause {
     /// Blocks of clients, and blocks that have waited in memory.
@@ -15,12 +15,12 @@ pub enum WriteCause {
     Prefetches,
     /// Zeros over removed blocks.
     Erasures,
-    /// Footers, and the rest of the last sectors of records.
+    /// Footers, and the unused part of each record's last sector.
     Padding,
 }
 
 impl WriteCause {
-    /// All causes, in the order of their values.
+    /// All causes, in discriminant order.
     pub const ALL: [Self; 7] = [
         Self::Puts,
         Self::Replicas,
@@ -31,7 +31,7 @@ impl WriteCause {
         Self::Padding,
     ];
 
-    /// The name in the status and the metrics.
+    /// The name used in status output and metrics.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Puts => "puts",

@@ -1,4 +1,4 @@
-//! The write of one block to NVMe.
+//! The job that writes one block to NVMe.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(crate) struct WriteJob {
 }
 
 impl WriteJob {
-    /// Creates the job of a block, which counts as a pending write until it ends.
+    /// Creates a block's write job, which counts as a pending write until it ends.
     pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>, cause: WriteCause) -> Self {
         let number = nvme.pending_writes.lock().begin(block.slot().record_len() as u64);
         Self { id, block, record: None, cause, attempts: 0, number, has_begun: false }
@@ -62,7 +62,8 @@ impl WriteJob {
         shard.pending_entry(&self.version()).is_some()
     }
 
-    /// The entry for the index on disk of the block at `sector`; `None` if the index in memory no longer expects the write.
+    /// Returns the on-disk index entry for the block at `sector`, or `None` if the in-memory index no longer expects the
+    /// write.
     pub(crate) fn disk_index_entry(&self, core: &Core, sector: u64) -> Option<BlockEntry> {
         let mut shard = core.index.shard(&self.id);
         let entry = shard.pending_entry(&self.version())?;
@@ -75,8 +76,8 @@ impl WriteJob {
         self.attempts
     }
 
-    /// Removes the job from the pending writes, and frees its share of the bytes in flight. The index is not changed, so
-    /// the block must be durable already or no longer wait for this write.
+    /// Removes the job from the pending writes, and releases its in-flight bytes. The index is not changed, so the block must
+    /// already be durable or no longer be waiting for this write.
     pub(crate) fn end(self, nvme: &NvmeTier) {
         nvme.pending_writes.lock().end(self.number, self.record_bytes());
         if self.has_begun {

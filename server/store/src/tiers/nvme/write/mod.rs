@@ -1,4 +1,4 @@
-//! Writes of blocks to NVMe, and the messages about them to the durability thread.
+//! Block writes to NVMe, and the related messages to the durability thread.
 
 mod cause;
 mod job;
@@ -26,13 +26,13 @@ pub(crate) enum WriterMessage {
     Write(WriteJob),
     /// A write was queued by a thread that could not start it.
     WriteQueued,
-    /// A write ended, and the index in memory does not name its record yet.
+    /// A write has completed, and the in-memory index does not reference its record yet.
     Written(RecordWrite, io::Result<()>),
-    /// The commit in flight has ended.
+    /// The in-flight commit has completed.
     Committed(io::Result<()>),
     /// Deletes a replica from the index on disk that was removed from the index in memory.
     Delete { version: BlockVersion, done: Option<oneshot::Sender<()>> },
-    /// Answers when all earlier deletions are committed.
+    /// Responds when all earlier deletions are committed.
     AwaitDeletion { done: oneshot::Sender<()> },
     /// Records the changed retention of a block in the index on disk.
     RetentionChanged(BlockVersion),
@@ -42,17 +42,17 @@ pub(crate) enum WriterMessage {
     SaveClock,
     /// An extent was taken out of service after an I/O error.
     ExtentFailed(u32),
-    /// Takes the extents of a slab out of service, hides their blocks, and answers.
+    /// Takes a slab's extents out of service, hides their blocks, and responds.
     DriveFailed { slab: usize, done: oneshot::Sender<()> },
     /// Returns the extents of a slab to service. The first `intact_extents` keep their blocks, and the others are empty.
     /// On a new drive, the extents that had failed return too.
     DriveReturned { slab: usize, intact_extents: u32, is_new: bool },
-    /// Erases the buffers of the encoder, which contain parts of blocks.
+    /// Erases the encoder buffers, which contain block data.
     EraseEncoder,
     /// Reserves more generations.
     GenerationsLow,
-    /// Answers when all earlier writes have ended.
+    /// Responds when all earlier writes have finished.
     Flush(oneshot::Sender<()>),
-    /// Ends the thread when all earlier writes have ended.
+    /// Stops the thread when all earlier writes have finished.
     Stop,
 }

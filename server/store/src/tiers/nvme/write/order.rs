@@ -1,7 +1,7 @@
-//! The order in which waiting blocks are written, whether they wait for a drive or for the write budget.
+//! The write order for blocks that are waiting for a drive or for the write budget.
 //!
-//! A block is not written while one before it in its chain waits, unless it has a higher priority. If not all blocks can be
-//! written, the drives therefore have the starts of chains, which are also the blocks that the most requests read.
+//! A block is not written while an earlier block in its chain is waiting, unless it has a higher priority. If not all blocks
+//! can be written, the drives therefore hold chain prefixes, which are also the blocks that the most requests read.
 
 use std::cmp::Reverse;
 
@@ -10,7 +10,8 @@ use hearth_proto::Priority;
 use crate::eviction::{QueueKind, QueuePosition};
 use crate::index::IndexEntry;
 
-/// The turn of a waiting block. The smallest value is written first, and the fields are compared in their order.
+/// A waiting block's position in the write order. The smallest value is written first, and fields are compared in declaration
+/// order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WriteOrder {
     /// Whether a put or a pin waits until the block is durable.

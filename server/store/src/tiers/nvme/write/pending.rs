@@ -1,8 +1,8 @@
-//! The blocks that are being written to NVMe or wait for it.
+//! Pending writes: the blocks that are being written to NVMe or are waiting to be written.
 
 use std::collections::BTreeSet;
 
-/// The writes that have not ended, in the order in which they were submitted.
+/// The unfinished writes, in submission order.
 #[derive(Default)]
 pub(crate) struct PendingWrites {
     next_number: u64,
@@ -31,7 +31,7 @@ impl PendingWrites {
         self.numbers.len()
     }
 
-    /// The bytes of the records of all pending writes, without compression.
+    /// The total uncompressed record bytes in all pending writes.
     pub(crate) fn record_bytes(&self) -> u64 {
         self.record_bytes
     }
@@ -41,7 +41,7 @@ impl PendingWrites {
         self.next_number
     }
 
-    /// True if every write below this number has ended.
+    /// True if every write below this number has finished.
     pub(crate) fn all_ended_before(&self, number: u64) -> bool {
         self.numbers.first().is_none_or(|first| *first >= number)
     }

@@ -1,7 +1,7 @@
-//! The blocks that wait for the drives, in their [`WriteOrder`].
+//! The write queue: blocks that are waiting for the drives, in [`WriteOrder`].
 //!
-//! The devices get a limited number of bytes at a time. The other blocks wait here, and can still be evicted from the
-//! arena. So a slow disk does not keep memory from new blocks.
+//! Only a limited number of bytes is submitted to the devices at a time. The other blocks wait here and can still be evicted
+//! from the arena, so a slow disk does not starve new blocks of memory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ const CANDIDATES_STEP: usize = 256;
 /// The blocks that wait to be written, and the number of bytes that are being written.
 pub(crate) struct WriteQueue {
     waiting: BTreeMap<WritePriority, WriteJob>,
-    /// The key in `waiting` of each block, by the generation of its put.
+    /// Maps each block's put generation to its key in `waiting`.
     ranks: FxHashMap<Generation, WritePriority>,
     /// The waiting writes by their sequence numbers.
     arrivals: BTreeMap<u64, Arrival>,
@@ -80,7 +80,7 @@ impl WriteQueue {
         self.in_flight_bytes
     }
 
-    /// Queues the write of a block, which [`Self::next`] returns in its turn.
+    /// Queues a block's write. [`Self::next`] returns the queued writes in write order.
     pub(super) fn push(&mut self, job: WriteJob, order: WriteOrder, now_us: u64) {
         let generation = job.block().generation();
         self.arrivals.insert(job.number, Arrival { generation, at_us: now_us });
@@ -111,7 +111,7 @@ impl WriteQueue {
         Some(job)
     }
 
-    /// True if the write of a record may begin beside those in flight.
+    /// True if a record write may start alongside the in-flight writes.
     fn has_capacity_for(&self, record_bytes: u64) -> bool {
         // A record that exceeds the limits by itself would otherwise never be written.
         if self.in_flight == 0 {
@@ -123,14 +123,14 @@ impl WriteQueue {
         !are_slabs_busy && total_bytes <= self.in_flight_bytes_max
     }
 
-    /// Frees the capacity that a job in flight has used, so that a waiting job can begin.
+    /// Releases an in-flight job's capacity, so that a waiting job can start.
     pub(super) fn end(&mut self, record_bytes: u64) {
         self.in_flight -= 1;
         self.in_flight_bytes -= record_bytes;
     }
 
-    /// Removes and returns the waiting job of the block with this generation. Returns `None` if its write has begun or
-    /// ended. The caller must end the returned job.
+    /// Removes and returns the waiting job for the block with this generation. Returns `None` if its write has already
+    /// started or finished. The caller must end the returned job.
     pub(crate) fn cancel(&mut self, generation: Generation) -> Option<WriteJob> {
         let rank = self.ranks.remove(&generation)?;
         self.arrivals.remove(&rank.number);
@@ -144,8 +144,8 @@ impl WriteQueue {
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 
-    /// Reorders the waiting blocks of each priority so that the most valuable ones are written first. A store that closes
-    /// may not have the time to write all of them.
+    /// Reorders the waiting blocks within each priority so that the most valuable ones are written first. A closing store may
+    /// not have time to write them all.
     pub(crate) fn prepare_shutdown(&mut self) {
         for (rank, job) in std::mem::take(&mut self.waiting) {
             let order = rank.order.before_shutdown(job.block().queue_position());
@@ -153,9 +153,8 @@ impl WriteQueue {
         }
     }
 
-    /// Returns about [`CANDIDATES_STEP`] of the oldest waiting blocks, which the caller adds to the eviction queues of
-    /// the arena. Returns none unless the disk is far behind. Each block is returned only once, and its write stays
-    /// queued.
+    /// Returns about [`CANDIDATES_STEP`] of the oldest waiting blocks, which the caller adds to the arena eviction queues.
+    /// Returns none unless the disk is far behind. Each block is returned only once, and its write stays queued.
     pub(crate) fn take_candidates(&mut self, now_us: u64) -> Vec<(BlockId, Arc<HostBlock>)> {
         if !self.is_far_behind(now_us) {
             return Vec::new();
@@ -163,7 +162,7 @@ impl WriteQueue {
         let mut candidates: Vec<(BlockId, Arc<HostBlock>)> = Vec::new();
         for (number, arrival) in self.arrivals.range(self.candidates_until..).take(CHAIN_BLOCKS_MAX) {
             let job = &self.waiting[&self.ranks[&arrival.generation]];
-            // The blocks of a request become candidates together, or its middle would be evicted before its end.
+            // A request's blocks become candidates together. Otherwise its middle blocks would be evicted before its tail.
             let position = job.block().queue_position();
             let starts_request = candidates.last().is_some_and(|(_, last)| last.queue_position() != position);
             // Further blocks of a recent request may still arrive.
@@ -194,14 +193,14 @@ impl WriteQueue {
         Some(oldest.at_us + BEHIND_US)
     }
 
-    /// Changes the order of a waiting write. A write for which a put waits stays ahead of the others.
+    /// Reorders a waiting write. A write that a put is waiting for stays ahead of the others.
     pub(crate) fn reorder(&mut self, generation: Generation, order: WriteOrder) {
         let Some(rank) = self.ranks.get(&generation).copied() else { return };
         let job = self.waiting.remove(&rank).expect("each rank has a job");
         self.insert(job, if rank.order.is_awaited() { order.awaited() } else { order });
     }
 
-    /// The number of jobs that have begun and not ended.
+    /// The number of jobs that have started but not finished.
     pub(crate) fn in_flight(&self) -> usize {
         self.in_flight
     }

@@ -1,4 +1,4 @@
-//! The write of a block to an assigned slot.
+//! Writes a block to its assigned slot.
 
 use std::io;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ pub(crate) struct RecordWrite {
     pub(crate) sector: u64,
 }
 
-/// Queues the write of a block to NVMe, and charges it to the write budget. The caller may hold locks of the tiers, and
-/// calls [`start_waiting_writes`] after it has released them.
+/// Queues a block's NVMe write and charges it to the write budget. The caller may hold tier locks, and calls
+/// [`start_waiting_writes`] after it has released them.
 pub(crate) fn queue_write(core: &Core, nvme: &NvmeTier, job: WriteJob, order: WriteOrder) {
     let now_us = core.clock.now_us();
     if let Some(budget) = &mut *nvme.budget.lock() {
@@ -38,21 +38,21 @@ pub(crate) fn start_waiting_writes(core: &Core, nvme: &NvmeTier) {
     }
 }
 
-/// Gives up all writes that have not begun, because the time for the shutdown is over, and asks the durability thread to
-/// stop. Returns the number of those writes. Their blocks stay in the arena.
+/// Abandons all writes that have not started, because the shutdown deadline has passed, and asks the durability thread to
+/// stop. Returns the number of abandoned writes. Their blocks stay in the arena.
 pub(crate) fn abandon_waiting_writes(core: &Core, nvme: &NvmeTier) -> usize {
     let waiting = nvme.write_queue.lock().take_waiting();
     let count = waiting.len();
     for job in waiting {
         job.give_up(core, nvme, PutError::Closed);
     }
-    // The message wakes the durability thread, which may have waited only for these writes. Sending fails only if that
-    // thread has ended.
+    // The message wakes the durability thread, which may have waited only for these writes. Sending fails only if that thread
+    // has exited.
     let _ = nvme.mailbox.send(WriterMessage::Stop);
     count
 }
 
-/// Hands a block to the durability thread. The write is given up if that thread has ended.
+/// Hands a block to the durability thread. The write is abandoned if that thread has exited.
 fn start_write(core: &Core, nvme: &NvmeTier, job: WriteJob) {
     let sent = nvme.mailbox.send(WriterMessage::Write(job));
     if let Err(WriterMessage::Write(job)) = sent {
@@ -83,7 +83,7 @@ impl RecordWrite {
         Box::new(move |result| self.finish_write(&core, result))
     }
 
-    /// Reports the end of the write to the durability thread. Runs on a thread of the device.
+    /// Reports the write's completion to the durability thread. Runs on a device thread.
     fn finish_write(self, core: &Core, result: io::Result<()>) {
         let nvme = core.nvme.as_ref().expect("only a store with an NVMe tier writes records");
         // Fails only if that thread panicked: otherwise it waits for every record before it closes the mailbox.

@@ -1,5 +1,5 @@
-//! Decides when a block that is only in the arena gets its write: immediately, when the write budget allows it, or when a
-//! held snapshot is due.
+//! Decides when a block that is only in the arena is written: immediately, when the write budget allows it, or when a held
+//! snapshot is due.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::tiers::nvme::snapshots::HeldSnapshot;
 use crate::tiers::{Core, NvmeTier};
 
 impl Core {
-    /// Starts the writes of the held snapshots that are due, and of waiting blocks as far as the write budget allows.
+    /// Starts writing the held snapshots that are due, and waiting blocks as far as the write budget allows.
     pub(crate) fn write_deferred(&self) {
         let Some(nvme) = &self.nvme else { return };
         while !self.is_closed() && self.release_next_snapshot(nvme) {}
@@ -57,7 +57,7 @@ impl Core {
         }
     }
 
-    /// Ends the holding of a snapshot without writing it. Returns false if the block was not held.
+    /// Stops holding a snapshot without writing it. Returns false if the block was not held.
     pub(crate) fn forget_held_snapshot(&self, id: &BlockId) -> bool {
         self.nvme.as_ref().is_some_and(|nvme| nvme.held_snapshots.lock().remove(id).is_some())
     }
@@ -77,7 +77,7 @@ impl Core {
         is_queued
     }
 
-    /// Gives a block whose write has not begun the order that follows from its present rank.
+    /// Reorders a block's queued write according to the block's current eviction rank.
     pub(crate) fn reorder_write(&self, id: &BlockId) {
         let Some(nvme) = &self.nvme else { return };
         let shard = self.index.shard(id);
