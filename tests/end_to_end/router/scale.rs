@@ -1,4 +1,7 @@
-//! The CPU time of a real router for the engines of a large cluster. `bench/results/scale.md` has the command and the figures.
+//! The CPU time of a real router for the engines of a large cluster.
+//!
+//! With the binaries of `make build` on the path, run
+//! `CARGO_BIN_EXE_hearthd=$(which hearthd) cargo test --test end_to_end router::scale -- --ignored --nocapture`.
 
 use std::time::{Duration, Instant};
 

@@ -311,7 +311,7 @@ async fn an_engine_with_unknown_hashes_stays_a_candidate_and_a_salt_excludes_eng
 }
 
 /// Prints what the store adds to a lookup of 128,000 tokens. The control is the same lookup for an engine whose hashes the
-/// router cannot compute. `bench/results/agents.md` has the command and the figures.
+/// router cannot compute. Run it with `cargo test --test end_to_end -- --ignored --nocapture time_that_the_store`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "measures times"]
 async fn time_that_the_store_adds_to_a_lookup() {

@@ -36,7 +36,7 @@ impl PoolService {
         match cluster.node(NodeId(node_id)) {
             Some(node) if is_own_cluster && node.state() != v1::NodeState::Removed => Ok(node),
             _ => Err(Status::failed_precondition(format!(
-                "node {node_id} is no member of this node's cluster"
+                "node {node_id} is not a member of this node's cluster"
             ))),
         }
     }

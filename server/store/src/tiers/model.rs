@@ -32,7 +32,6 @@ pub struct TierModel {
     space: Mutex<SpaceMap>,
     capacity_bytes: u64,
     entries: RefCell<Vec<Option<IndexEntry>>>,
-    evictions: u64,
 }
 
 /// The blocks of the model, for the evictor.
@@ -54,28 +53,12 @@ impl TierModel {
             space: Mutex::new(space),
             capacity_bytes: u64::from(capacity) * SECTOR_BYTES as u64,
             entries: RefCell::default(),
-            evictions: 0,
         }
     }
 
     /// True if the block is in the tier.
     pub fn contains(&self, block: u32) -> bool {
         self.entries.borrow().get(block as usize).is_some_and(Option::is_some)
-    }
-
-    /// Number of blocks in the tier.
-    pub fn len(&self) -> usize {
-        (self.space.lock().used_bytes() / SECTOR_BYTES as u64) as usize
-    }
-
-    /// True if the tier has no blocks.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Number of evicted blocks.
-    pub fn evictions(&self) -> u64 {
-        self.evictions
     }
 
     /// Inserts a block that is not in the tier, and evicts another one if the tier is full.
@@ -135,7 +118,6 @@ impl TierModel {
         if !self.space.lock().has_space(SECTORS) {
             let is_freed = self.evictor.free_space(&self.space, SECTORS, now_us, &tier);
             assert!(is_freed, "no block here is in use");
-            self.evictions += 1;
         }
         self.space.lock().allocate(SECTORS).expect("a block was evicted")
     }
@@ -145,19 +127,6 @@ impl TierModel {
         let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
         let now_us = Clock::OPENED_US + now_us;
         entry.record_use(Tick::from_us(now_us), now_us);
-    }
-
-    /// Changes a block's retention and requeues it under its new priority. Does nothing if the block is not in the tier.
-    pub fn retain(&mut self, block: u32, retention: Retention, now_us: u64) {
-        let Some(Some(entry)) = self.entries.get_mut().get_mut(block as usize) else { return };
-        let handle = EntryHandle::from_bits(block);
-        let position = entry.queue_position();
-        let now_us = Clock::OPENED_US + now_us;
-
-        self.evictor.remove(handle, &entry.queued(LocalTier::Nvme, position));
-        entry.set_retention(&BlockRetention::new(retention, entry.depth().into(), now_us));
-        entry.refresh_priority(LocalTier::Nvme, LocalTier::Nvme, now_us);
-        self.evictor.insert(handle, &entry.queued(LocalTier::Nvme, position));
     }
 
     /// Marks a block as no longer needed, if it is in the tier.

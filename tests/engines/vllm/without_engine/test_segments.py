@@ -529,7 +529,7 @@ def test_an_engine_waits_for_the_snapshot_of_a_prompt_that_another_one_computes(
     computing = first.add(asked)
     until(lambda: first.step() or computing.num_computed_tokens)
     waiting = second.add(asked)
-    until(lambda: second.step() or second.scheduler.connector._scheduler._tracked(waiting).calls.turn)
+    until(lambda: second.step() or second.scheduler.connector._scheduler._tracked(waiting).calls.prefill_claim)
     while not computing.is_finished():
         # The second engine has this time to start too early.
         step_end = time.monotonic() + 0.15
@@ -555,7 +555,7 @@ def test_the_loser_of_a_claim_holds_no_pages_while_it_waits(engine, monkeypatch,
     # The first engine has the claim and takes no further step, so the claim of the second one gets no answer.
     waiting = second.add(asked)
     tracked = second.scheduler.connector._scheduler._tracked(waiting)
-    until(lambda: second.step() or tracked.calls.turn)
+    until(lambda: second.step() or tracked.calls.prefill_claim)
     for _ in range(10):
         second.step()
     assert (second.used_pages, second.computed_tokens) == (0, 0)

@@ -56,7 +56,7 @@ class RequestCalls:
     """The lookup for the blocks that the request found in vLLM's prefix cache, until those missing from the store are queued
     for a save.
     """
-    turn: PrefillClaim | None = None
+    prefill_claim: PrefillClaim | None = None
     """Its claim to compute the missing blocks, or its wait for the engine that has claimed them."""
 
     def cancel_lookups(self) -> None:

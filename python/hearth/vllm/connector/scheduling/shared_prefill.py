@@ -95,17 +95,17 @@ class SharedPrefill:
         """
         claimant = self._take_claimant(request, keys)
         # A claim is one call of the client, which takes at most `KEYS_MAX` keys.
-        turn = PrefillClaim(client, claimant, keys[:KEYS_MAX], first, began=now)
+        claim = PrefillClaim(client, claimant, keys[:KEYS_MAX], first, began=now)
 
         compute_seconds = self._compute_seconds(first, len(keys))
         is_store_faster = self._cost.is_store_faster(first * self._segment_tokens, len(keys) * self._segment_tokens)
         if compute_seconds >= SHARED_SECONDS_MIN and now >= self._backoff.until and is_store_faster:
             # The longer the blocks take to compute, the longer it is worth waiting for the cluster's response.
             deadline_ms = max(self._timeout_ms, int(1_000 * CLAIM_SHARE * compute_seconds))
-            turn.job = self._claim(turn, turn.keys, deadline_ms)
-        return turn
+            claim.job = self._claim(claim, claim.keys, deadline_ms)
+        return claim
 
-    def may_start(self, turn: PrefillClaim, now: float) -> bool:
+    def may_start(self, claim: PrefillClaim, now: float) -> bool:
         """Polls a claim. Returns whether its request should now load what is stored and compute the rest.
 
         The result is false while the claim has no response. It is also false if another engine holds the claim and stores
@@ -115,76 +115,76 @@ class SharedPrefill:
         holds the claim.
         """
         # `begin` has claimed nothing, or an earlier call has processed the last response.
-        if turn.job is None:
+        if claim.job is None:
             return True
-        if not turn.job.done():
+        if not claim.job.done():
             return False
 
-        statuses = turn.job.result().statuses
-        waited_seconds = now - turn.began
+        statuses = claim.job.result().statuses
+        waited_seconds = now - claim.began
         new_blocks = statuses.count("stored")
-        if turn.is_waiting:
+        if claim.is_waiting:
             # If the other engine is much slower than this one would be, the request stops waiting and computes the rest.
-            is_other_fast = waited_seconds <= SLOWDOWN_MAX * self._compute_seconds(turn.first + turn.stored, new_blocks)
+            is_other_fast = waited_seconds <= SLOWDOWN_MAX * self._compute_seconds(claim.first + claim.stored, new_blocks)
         else:
             # The first job only claims a block, and is too short to show how fast the other engine stores new ones.
             is_other_fast = True
 
-        turn.job = None
-        turn.stored += new_blocks
-        turn.is_claimant = "claimed" in statuses
+        claim.job = None
+        claim.stored += new_blocks
+        claim.is_claimant = "claimed" in statuses
         # A claim concerns the first missing block.
-        turn.claimed = turn.keys[min(turn.stored, len(turn.keys) - 1)]
-        saved_seconds = self._compute_seconds(turn.first, turn.stored)
+        claim.claimed = claim.keys[min(claim.stored, len(claim.keys) - 1)]
+        saved_seconds = self._compute_seconds(claim.first, claim.stored)
         # If the request has hardly waited, the blocks were stored earlier, and their missing parts will not arrive. The
         # lookup is then repeated only briefly.
         settle_seconds = max(waited_seconds, SETTLE_SECONDS)
-        turn.load_by = now + min(CLAIM_SHARE * saved_seconds, settle_seconds)
+        claim.load_by = now + min(CLAIM_SHARE * saved_seconds, settle_seconds)
 
         if "claimed_by_other" in statuses and is_other_fast:
-            self._wait_for_other_engine(turn, now)
+            self._wait_for_other_engine(claim, now)
             return False
         # Any other status means that the cluster could not decide about the claim.
         if statuses[0] not in ("stored", "claimed", "claimed_by_other"):
             self._backoff.record_failure(now)
         return True
 
-    def compute(self, turn: PrefillClaim, end: int) -> bool:
+    def compute(self, claim: PrefillClaim, end: int) -> bool:
         """Advances a claim, because the next step computes the prompt's blocks up to `end`.
 
         The block after them is claimed now, so that the claim exists before other engines find this step's blocks. Returns
         whether other engines may be waiting for these blocks, which is the case if the request held the claim.
         """
-        if not turn.is_claimant:
+        if not claim.is_claimant:
             return False
-        next_index = max(0, end - turn.first)
-        if next_index < len(turn.keys):
-            turn.claimed = turn.keys[next_index]
+        next_index = max(0, end - claim.first)
+        if next_index < len(claim.keys):
+            claim.claimed = claim.keys[next_index]
             # The job is not kept, because the request computes the block regardless of the response.
-            self._claim(turn, [turn.claimed], self._timeout_ms)
+            self._claim(claim, [claim.claimed], self._timeout_ms)
         else:
             # This step computes the claim's last block, so nothing is left to claim.
-            turn.is_claimant = False
+            claim.is_claimant = False
         return True
 
-    def end(self, turn: PrefillClaim) -> None:
+    def end(self, claim: PrefillClaim) -> None:
         """Ends a request's claim, and cancels its wait.
 
         If the request finishes before it has computed the blocks, the claim stays valid in the cluster for a while. The
         claimant is remembered, so that a request with the same prompt, such as a client's retry, takes the claim over instead
         of waiting for it.
         """
-        if turn.job:
-            turn.job.cancel()
+        if claim.job:
+            claim.job.cancel()
         # The cluster may have granted a claim whose response the request has not read.
-        is_unanswered = turn.job is not None and not turn.is_waiting
+        is_unanswered = claim.job is not None and not claim.is_waiting
         if is_unanswered:
-            turn.claimed = turn.keys[0]
-        if turn.is_claimant or is_unanswered:
+            claim.claimed = claim.keys[0]
+        if claim.is_claimant or is_unanswered:
             while len(self._abandoned) >= ABANDONED_MAX:
                 oldest_key = next(iter(self._abandoned))
                 del self._abandoned[oldest_key]
-            self._abandoned[turn.claimed] = turn.claimant
+            self._abandoned[claim.claimed] = claim.claimant
 
     def _take_claimant(self, request: str, keys: list[bytes]) -> bytes:
         """Returns the name under which a request claims the blocks `keys`.
@@ -196,28 +196,28 @@ class SharedPrefill:
             return self._abandoned.pop(keys[0])
         return hashlib.sha256(self._engine + request.encode()).digest()
 
-    def _wait_for_other_engine(self, turn: PrefillClaim, now: float) -> None:
+    def _wait_for_other_engine(self, claim: PrefillClaim, now: float) -> None:
         """Starts a claim of the remaining blocks that waits while another engine computes them."""
-        turn.is_waiting = True
-        turn.began = now
+        claim.is_waiting = True
+        claim.began = now
         # The wait covers several steps, because the other engine has to compute the blocks and also to store them.
-        wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(turn)) + self._timeout_ms
-        turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
+        wait_ms = int(1_000 * WAIT_STEPS * self._step_seconds(claim)) + self._timeout_ms
+        claim.job = self._claim(claim, claim.keys[claim.stored :], wait_ms)
 
-    def _claim(self, turn: PrefillClaim, keys: list[bytes], deadline_ms: int) -> Job:
+    def _claim(self, claim: PrefillClaim, keys: list[bytes], deadline_ms: int) -> Job:
         """Starts a job that claims the first missing block among `keys`, for as long as the next few steps take.
 
         If another engine holds that claim, the job waits up to `deadline_ms` for it to store the blocks.
         """
-        ttl_seconds = max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(turn))
+        ttl_seconds = max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(claim))
         ttl_ms = min(int(1_000 * ttl_seconds), DEADLINE_MS_MAX)
-        return turn.client.submit_claim(keys, turn.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
+        return claim.client.submit_claim(keys, claim.claimant, ttl_ms=ttl_ms, deadline_ms=min(deadline_ms, DEADLINE_MS_MAX))
 
-    def _step_seconds(self, turn: PrefillClaim) -> float:
+    def _step_seconds(self, claim: PrefillClaim) -> float:
         """Estimates how long this engine would take for one step over the claim's blocks that are still missing."""
-        remaining_blocks = len(turn.keys) - turn.stored
+        remaining_blocks = len(claim.keys) - claim.stored
         step_blocks = max(1, self._step_tokens // self._segment_tokens)
-        return self._compute_seconds(turn.first + turn.stored, min(remaining_blocks, step_blocks))
+        return self._compute_seconds(claim.first + claim.stored, min(remaining_blocks, step_blocks))
 
     def _compute_seconds(self, first: int, blocks: int) -> float:
         """Estimates the time to compute `blocks` segments of a prompt from segment `first` on.

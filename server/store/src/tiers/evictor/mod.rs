@@ -64,9 +64,9 @@ pub(crate) struct Evictor {
     /// All namespaces with blocks or a quota.
     namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
     /// All those namespaces in the order of eviction.
-    turns: BTreeSet<(EvictionBound, NamespaceId)>,
+    bounds: BTreeSet<(EvictionBound, NamespaceId)>,
     /// The namespaces whose eviction bounds expire, ordered by expiry time in microseconds.
-    turn_expiries: BTreeSet<(u64, NamespaceId)>,
+    bound_expiries: BTreeSet<(u64, NamespaceId)>,
     /// The namespaces that exceed their quotas.
     over_quota: BTreeSet<NamespaceId>,
     shares: Shares,
@@ -105,7 +105,7 @@ impl Evictor {
         for id in ids {
             self.update(id, |namespace, _| {
                 namespace.quota_bytes = quotas.get(&id).copied();
-                namespace.turn = EvictionBound::Unknown;
+                namespace.bound = EvictionBound::Unknown;
             });
         }
     }
@@ -127,7 +127,7 @@ impl Evictor {
                 namespace.expire(now_us, blocks);
                 namespace.limit_raised(quota_bytes / RAISED_DIVISOR, now_us, blocks);
                 // Blocks that were busy may be free by now.
-                namespace.turn = EvictionBound::Unknown;
+                namespace.bound = EvictionBound::Unknown;
             });
         }
 
@@ -137,7 +137,7 @@ impl Evictor {
             }
             let Some(victim) = self.next(now_us, blocks) else { return false };
             // The namespaces that exceed their quotas may have only pinned or leased blocks.
-            if !matches!(self.turns.first(), Some((EvictionBound::OverQuota(_), _))) {
+            if !matches!(self.bounds.first(), Some((EvictionBound::OverQuota(_), _))) {
                 return false;
             }
             let is_evicted = blocks.evict(self, victim, EvictionGoal::Quota);
@@ -148,17 +148,17 @@ impl Evictor {
         true
     }
 
-    /// Returns the block to evict next, which belongs to the first namespace in `turns`. Returns `None` if no block can be
+    /// Returns the block to evict next, which belongs to the first namespace in `bounds`. Returns `None` if no block can be
     /// evicted.
     fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
         loop {
-            let (turn, id) = *self.turns.first()?;
-            if matches!(turn, EvictionBound::Busy { .. } | EvictionBound::Empty) {
+            let (bound, id) = *self.bounds.first()?;
+            if matches!(bound, EvictionBound::Busy { .. } | EvictionBound::Empty) {
                 return None;
             }
             let victim = self.update(id, |namespace, shares| namespace.find_victim(shares, now_us, blocks));
             // The namespace's actual position may be later than its lower bound, so another namespace may now be first.
-            if victim.is_some() && self.turns.first().is_some_and(|(_, first)| *first == id) {
+            if victim.is_some() && self.bounds.first().is_some_and(|(_, first)| *first == id) {
                 return victim;
             }
         }
@@ -176,14 +176,14 @@ impl Evictor {
             self.visit_count += 1;
         }
         let namespace = self.namespaces.entry(id).or_insert_with(|| EvictableNamespace::new(id));
-        let old_turn = namespace.is_needed().then_some(namespace.turn);
-        let old_expiry_us = namespace.turn_expires_at_us;
+        let old_bound = namespace.is_needed().then_some(namespace.bound);
+        let old_expiry_us = namespace.bound_expires_at_us;
         let result = change(namespace, &self.shares);
 
         let is_needed = namespace.is_needed();
-        let new_expiry_us = if is_needed { namespace.turn_expires_at_us } else { None };
-        refile(&mut self.turns, id, old_turn, is_needed.then_some(namespace.turn));
-        refile(&mut self.turn_expiries, id, old_expiry_us, new_expiry_us);
+        let new_expiry_us = if is_needed { namespace.bound_expires_at_us } else { None };
+        refile(&mut self.bounds, id, old_bound, is_needed.then_some(namespace.bound));
+        refile(&mut self.bound_expiries, id, old_expiry_us, new_expiry_us);
         if namespace.exceeds_quota() {
             self.over_quota.insert(id);
         } else {
@@ -288,17 +288,17 @@ impl Evictor {
             self.divide(now_us, blocks);
         }
 
-        let expired = self.turn_expiries.iter().take_while(|(at_us, _)| *at_us <= now_us);
+        let expired = self.bound_expiries.iter().take_while(|(at_us, _)| *at_us <= now_us);
         let mut outdated: Vec<NamespaceId> = expired.map(|(_, id)| *id).collect();
         // Blocks that were busy may be free by now.
-        let busy = self.turns.range(
+        let busy = self.bounds.range(
             (EvictionBound::Busy { at_us: 0 }, NamespaceId(0))..(EvictionBound::Empty, NamespaceId(0)),
         );
         outdated.extend(busy.take(BUSY_RETRIES_MAX).map(|(_, id)| *id));
         for id in outdated {
             self.update(id, |namespace, _| {
-                namespace.turn = EvictionBound::Unknown;
-                namespace.turn_expires_at_us = None;
+                namespace.bound = EvictionBound::Unknown;
+                namespace.bound_expires_at_us = None;
             });
         }
     }
@@ -317,8 +317,8 @@ impl Evictor {
             self.update(*id, |namespace, _| {
                 namespace.expire(now_us, blocks);
                 // Only these eviction bounds depend on the shares.
-                if let EvictionBound::Protected { .. } = namespace.turn {
-                    namespace.turn = EvictionBound::Unknown;
+                if let EvictionBound::Protected { .. } = namespace.bound {
+                    namespace.bound = EvictionBound::Unknown;
                 }
                 raised_bytes.push(namespace.raised_bytes);
             });

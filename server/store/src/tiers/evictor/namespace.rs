@@ -20,9 +20,9 @@ pub(super) struct EvictableNamespace {
     pub(super) raised_bytes: u64,
     /// `None` is unlimited.
     pub(super) quota_bytes: Option<u64>,
-    pub(super) turn: EvictionBound,
-    /// The time from which `turn` may be too high, because a retention or the namespace's protection expires.
-    pub(super) turn_expires_at_us: Option<u64>,
+    pub(super) bound: EvictionBound,
+    /// The time from which `bound` may be too high, because a retention or the namespace's protection expires.
+    pub(super) bound_expires_at_us: Option<u64>,
 }
 
 /// A namespace's position in the eviction order. The namespace with the lowest bound evicts first.
@@ -52,8 +52,8 @@ impl EvictableNamespace {
             charged_bytes: 0,
             raised_bytes: 0,
             quota_bytes: None,
-            turn: EvictionBound::Unknown,
-            turn_expires_at_us: None,
+            bound: EvictionBound::Unknown,
+            bound_expires_at_us: None,
         }
     }
 
@@ -65,10 +65,10 @@ impl EvictableNamespace {
         blocks: &impl EvictableBlocks,
     ) -> Option<EntryHandle> {
         self.expire(now_us, blocks);
-        self.turn_expires_at_us = self.queues.next_expiry_us();
+        self.bound_expires_at_us = self.queues.next_expiry_us();
         let victim = self.queues.next(Tick::from_us(now_us), blocks);
         let Some(value) = victim.and_then(|victim| blocks.value(victim, LockMode::Wait)) else {
-            self.turn = if self.charged_bytes == 0 {
+            self.bound = if self.charged_bytes == 0 {
                 EvictionBound::Empty
             } else {
                 EvictionBound::Busy { at_us: now_us }
@@ -77,14 +77,14 @@ impl EvictableNamespace {
         };
 
         if self.exceeds_quota() {
-            self.turn = EvictionBound::OverQuota(value);
+            self.bound = EvictionBound::OverQuota(value);
         } else if let Some(until_us) = self.protected_until_us(shares, now_us, blocks) {
-            self.turn = EvictionBound::Protected {
+            self.bound = EvictionBound::Protected {
                 pool_bytes: Reverse(shares.pool_bytes(self.id, self.charged_bytes)),
             };
-            self.turn_expires_at_us = Some(self.turn_expires_at_us.unwrap_or(u64::MAX).min(until_us));
+            self.bound_expires_at_us = Some(self.bound_expires_at_us.unwrap_or(u64::MAX).min(until_us));
         } else {
-            self.turn = EvictionBound::Unprotected(value);
+            self.bound = EvictionBound::Unprotected(value);
         }
         victim
     }
@@ -116,7 +116,7 @@ impl EvictableNamespace {
     }
 
     pub(super) fn insert(&mut self, block: EntryHandle, queued: &QueuedBlock) {
-        self.turn = EvictionBound::Unknown;
+        self.bound = EvictionBound::Unknown;
         self.charged_bytes += u64::from(queued.charged_bytes);
         if queued.priority.level.is_raised() {
             self.raised_bytes += u64::from(queued.charged_bytes);
@@ -125,7 +125,7 @@ impl EvictableNamespace {
     }
 
     pub(super) fn remove(&mut self, block: EntryHandle, queued: &QueuedBlock) {
-        self.turn = EvictionBound::Unknown;
+        self.bound = EvictionBound::Unknown;
         self.charged_bytes -= u64::from(queued.charged_bytes);
         if queued.priority.level.is_raised() {
             self.raised_bytes -= u64::from(queued.charged_bytes);

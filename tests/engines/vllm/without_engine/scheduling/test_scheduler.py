@@ -222,7 +222,7 @@ def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
     scheduler = make_scheduler(cluster[0], 10_000, served(role="kv_consumer"))
     assert loadable(scheduler, asked) == 0
     assert step(scheduler, asked, 0, len(PROMPT)) == []
-    assert scheduler._requests[asked.request_id].calls.turn is None
+    assert scheduler._requests[asked.request_id].calls.prefill_claim is None
     scheduler.forget(asked)
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS

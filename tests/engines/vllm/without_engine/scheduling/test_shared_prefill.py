@@ -79,7 +79,7 @@ def test_a_request_waits_for_the_late_parts_of_another_worker(cluster, engine, a
 
     def has_seen_first_parts() -> bool:
         assert scheduler.loadable_tokens(asked, 0) is None
-        turn = scheduler._requests[asked.request_id].calls.turn
+        turn = scheduler._requests[asked.request_id].calls.prefill_claim
         return turn is not None and turn.stored == BLOCKS
 
     until(has_seen_first_parts)
@@ -112,7 +112,7 @@ def test_a_short_prompt_is_computed_at_once(engine, asked: Request):
     fast._cost.compute.record(1_000_000, 1, 1)
     assert loadable(fast, asked) == 0
     tracked = fast._requests[asked.request_id]
-    assert tracked.calls.turn and not tracked.calls.turn.is_claimant
+    assert tracked.calls.prefill_claim and not tracked.calls.prefill_claim.is_claimant
 
 
 def test_an_engine_that_has_just_started_claims_a_long_prompt(cluster):
@@ -120,5 +120,5 @@ def test_an_engine_that_has_just_started_claims_a_long_prompt(cluster):
     request = Request("request", [7] * 2_001, SamplingParams(), None, block_hasher=lambda _: keys)
     first = make_scheduler(cluster[0], TIMEOUT_MS)
     assert loadable(first, request) == 0
-    assert first._requests[request.request_id].calls.turn.is_claimant
+    assert first._requests[request.request_id].calls.prefill_claim.is_claimant
     first.close()

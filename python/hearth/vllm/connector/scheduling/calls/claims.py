@@ -19,43 +19,43 @@ class Claims:
 
     def poll(self, tracked: TrackedRequest, claim: Claim) -> ClaimResult | None:
         """Starts or advances a request's claim. Returns `None` until the cluster responds, and while another engine computes."""
-        is_new = tracked.calls.turn is None
-        turn = tracked.calls.turn or self._begin(tracked, claim)
-        tracked.calls.turn = turn
-        if turn.job:
-            self._lookups.wait_for(turn.job, is_new=is_new)
-        if not self._shared_prefill.may_start(turn, time.monotonic()):
+        is_new = tracked.calls.prefill_claim is None
+        prefill_claim = tracked.calls.prefill_claim or self._begin(tracked, claim)
+        tracked.calls.prefill_claim = prefill_claim
+        if prefill_claim.job:
+            self._lookups.wait_for(prefill_claim.job, is_new=is_new)
+        if not self._shared_prefill.may_start(prefill_claim, time.monotonic()):
             return None
 
-        stored_segments = turn.stored
+        stored_segments = prefill_claim.stored
         snapshot_end = 0
         if self._store.shape.groups.needs_snapshots:
             # The claim's last key is the snapshot key.
-            stored_segments = min(turn.stored, len(turn.keys) - 1)
-            if turn.stored == len(turn.keys):
-                snapshot_end = turn.snapshot_end
-        stored_end = (turn.first + stored_segments) * self._store.geometry.segment_tokens
-        return ClaimResult(stored_end, snapshot_end, turn.load_by)
+            stored_segments = min(prefill_claim.stored, len(prefill_claim.keys) - 1)
+            if prefill_claim.stored == len(prefill_claim.keys):
+                snapshot_end = prefill_claim.snapshot_end
+        stored_end = (prefill_claim.first + stored_segments) * self._store.geometry.segment_tokens
+        return ClaimResult(stored_end, snapshot_end, prefill_claim.load_by)
 
     def move(self, tracked: TrackedRequest, end: int) -> bool:
         """Moves a request's claim to the first segment after a step that ends at `end`, if the request holds a claim.
 
         Returns whether other engines may be waiting for this step's segments.
         """
-        turn = tracked.calls.turn
-        if turn is None:
+        prefill_claim = tracked.calls.prefill_claim
+        if prefill_claim is None:
             return False
         computed_keys = end // self._store.geometry.segment_tokens
         # In a claim, the snapshot key follows the segment keys, so a computed snapshot counts as one more key.
-        if 0 < turn.snapshot_end <= end:
+        if 0 < prefill_claim.snapshot_end <= end:
             computed_keys += 1
-        return self._shared_prefill.compute(turn, computed_keys)
+        return self._shared_prefill.compute(prefill_claim, computed_keys)
 
     def end(self, tracked: TrackedRequest) -> None:
         """Ends a request's claim, if it has one."""
-        if tracked.calls.turn:
-            self._shared_prefill.end(tracked.calls.turn)
-        tracked.calls.turn = None
+        if tracked.calls.prefill_claim:
+            self._shared_prefill.end(tracked.calls.prefill_claim)
+        tracked.calls.prefill_claim = None
 
     def _begin(self, tracked: TrackedRequest, claim: Claim) -> PrefillClaim:
         """Starts claiming a request's segments that are missing from Hearth, and then its last snapshot if the model needs
@@ -73,6 +73,6 @@ class Claims:
                 # The request loads its last snapshot, so there is nothing that another engine could compute for it.
                 snapshot_end = 0
                 keys = []
-        turn = self._shared_prefill.begin(store.first_parts, tracked.name, keys, first_segment, time.monotonic())
-        turn.snapshot_end = snapshot_end
-        return turn
+        prefill_claim = self._shared_prefill.begin(store.first_parts, tracked.name, keys, first_segment, time.monotonic())
+        prefill_claim.snapshot_end = snapshot_end
+        return prefill_claim
