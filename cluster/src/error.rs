@@ -24,7 +24,7 @@ pub enum StartError {
         /// The newest format this build knows.
         supported: u32,
     },
-    /// A build from before the first release wrote the folder.
+    /// A build from before the first release wrote the metadata directory.
     #[error(
         "the metadata directory has format {found} of an earlier build, and was not changed: keep a build from before commit \
          7299152d, or empty the data directory"
@@ -39,7 +39,7 @@ pub enum StartError {
         /// The unknown version.
         detail: String,
     },
-    /// The folder does not contain what was written. The node must not vote with the remaining data, but it can join again
+    /// The metadata directory is damaged. The node must not vote with the remaining data, but it can join again
     /// as a new node.
     #[error(
         "the metadata directory is damaged: {detail}; votes or log entries may be lost, so this node must not vote with it; \
@@ -57,7 +57,7 @@ pub enum StartError {
         /// The node that was to start.
         expected: NodeId,
     },
-    /// The folder belongs to another cluster: choose the right one.
+    /// The metadata directory belongs to another cluster: choose the right one.
     #[error(
         "the metadata directory belongs to cluster {found}, not to cluster {expected}; correct --data-dir"
     )]
@@ -571,8 +571,8 @@ pub enum MemberError {
         "node {node} was removed from the cluster, because it was down for longer than --remove-down-after-s"
     )]
     Expired { node: NodeId },
-    /// The data folder is older than the last registration of this node: it was restored, or another process uses a copy
-    /// of it. The folder lacks votes and entries that the node has acknowledged, so the node must not vote with it. It
+    /// The data directory is older than the last registration of this node: it was restored, or another process uses a copy
+    /// of it. The directory lacks votes and entries that the node has acknowledged, so the node must not vote with it. It
     /// may join as a new node (INV-MEMBER).
     #[error(
         "the data directory of node {node} is older than its last registration: it was restored or copied"

@@ -23,7 +23,7 @@ ROUTER_RESPONSE = "no worker is registered"
 """The router's error for a lookup in a cluster without engines, which shows that the call was allowed."""
 
 
-class LoadClient:
+class TrafficClient:
     """A process of `load.py`."""
 
     def __init__(self, build: Build, addresses: list[str], output: Path) -> None:
@@ -57,7 +57,7 @@ class Cluster:
         self.directory_nodes = [release.create_node(folder, f"directory-{number}") for number in range(3)]
         self.storage_node = release.create_node(folder, "storage")
         self.nodes = [*self.directory_nodes, self.storage_node]
-        self.clients: list[LoadClient] = []
+        self.clients: list[TrafficClient] = []
 
         self.join_flag = "--join=" + ",".join(node.addr for node in self.directory_nodes)
         for node in self.nodes:
@@ -98,9 +98,9 @@ class Cluster:
         """Starts two clients for each user: one prefers the storage node and shared memory, one a directory node and TCP."""
         addresses = [node.addr for node in self.nodes]
         for index, user in enumerate(self.users):
-            self.clients.append(LoadClient(user, addresses[::-1], self.folder / f"shm-{index}.rounds"))
+            self.clients.append(TrafficClient(user, addresses[::-1], self.folder / f"shm-{index}.rounds"))
             without_shm = user.with_variables({"HEARTH_SOCKET_DIR": "off"})
-            self.clients.append(LoadClient(without_shm, addresses, self.folder / f"tcp-{index}.rounds"))
+            self.clients.append(TrafficClient(without_shm, addresses, self.folder / f"tcp-{index}.rounds"))
         self.wait_for_hits()
 
     def finish_clients(self) -> None:

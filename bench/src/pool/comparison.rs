@@ -252,7 +252,7 @@ fn steady_figures(plan: &ScenarioPlan, counts: &SimulationReport, written_per_pu
     vec![
         hit_rate(window, &counts.requests).with_peer(ideal_name, ideal_percent),
         Figure::new(format!("{name}: blocks behind a hole"), "%", orphan_percent),
-        Figure::new(format!("{name}: hits on the own node"), "%", local_percent),
+        Figure::new(format!("{name}: hits on the local node"), "%", local_percent),
         Figure::new(format!("{name}: bytes written per byte put"), "", written_per_put_byte),
         Figure::new(format!("{name}: moves per put"), "", counts.moved_blocks as f64 / put_blocks),
         Figure::new(format!("{name}: overflow per put"), "", whole_run.overflow_blocks as f64 / put_blocks),

@@ -176,7 +176,7 @@ impl BlockChanger {
 
             let outcome = CallOutcome::from_result(&answer);
             peer.record_call(connection.endpoint(), outcome, started, until);
-            if outcome == CallOutcome::Answered || !uses_rdma {
+            if outcome == CallOutcome::Responded || !uses_rdma {
                 break;
             }
         }

@@ -81,7 +81,7 @@ impl StoreProbe {
         let outcome = CallOutcome::from_result(&answer);
 
         // After late blocks, a response to a small request is not enough, so a block read decides.
-        if outcome == CallOutcome::Answered
+        if outcome == CallOutcome::Responded
             && let Some(late_block) = peer.late_block()
         {
             return check_late_block(peer, &connection, late_block).await;
@@ -89,7 +89,7 @@ impl StoreProbe {
 
         peer.record_call(connection.endpoint(), outcome, started, until);
         match outcome {
-            CallOutcome::Answered => Ok(()),
+            CallOutcome::Responded => Ok(()),
             CallOutcome::Timeout => Err(peer.health.failure(FailureCause::Timeout)),
             CallOutcome::Disconnected => Err(peer.health.failure(FailureCause::closed())),
         }
@@ -113,7 +113,7 @@ async fn check_late_block(
     peer.record_call(connection.endpoint(), outcome, started, until);
 
     // The record of late blocks is read again, because a regular get that has succeeded meanwhile has cleared it.
-    if outcome != CallOutcome::Answered && peer.late_block().is_some() {
+    if outcome != CallOutcome::Responded && peer.late_block().is_some() {
         return Err(peer.health.failure(FailureCause::LateBlocks));
     }
     // A miss counts as a response too, although it proves nothing about blocks. The next regular get then shows whether they

@@ -34,7 +34,7 @@ pub(crate) enum CallOutcome {
     /// The connection failed or was closed.
     Disconnected,
     /// The node responded, possibly with an error.
-    Answered,
+    Responded,
 }
 
 impl CallOutcome {
@@ -43,14 +43,14 @@ impl CallOutcome {
         match status {
             BlockStatus::DeadlineExceeded => Self::Timeout,
             BlockStatus::Disconnected => Self::Disconnected,
-            _ => Self::Answered,
+            _ => Self::Responded,
         }
     }
 
     /// The outcome implied by a block's or a whole request's result.
     pub(crate) fn from_result<T>(result: &Result<T, BlockStatus>) -> Self {
         match result {
-            Ok(_) => Self::Answered,
+            Ok(_) => Self::Responded,
             Err(status) => Self::from_status(*status),
         }
     }

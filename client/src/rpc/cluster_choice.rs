@@ -51,7 +51,7 @@ impl ClusterChoice {
                 self.topology.adopt_cluster(&cluster);
                 return Ok(());
             }
-            Ok(SeedVerdict::NoAnswer) => return Ok(()),
+            Ok(SeedVerdict::NoResponse) => return Ok(()),
             Ok(SeedVerdict::TwoClusters(conflict)) => FailureCause::TwoClusters(conflict),
             Err(_elapsed) => FailureCause::Timeout,
         };

@@ -39,7 +39,7 @@ pub(super) enum SeedVerdict {
     /// All seeds that responded belong to this cluster.
     OneCluster(ClusterLabel),
     TwoClusters(Box<SeedConflict>),
-    NoAnswer,
+    NoResponse,
 }
 
 /// A node's response that names its cluster.
@@ -64,12 +64,12 @@ impl SeedComparison {
             match comparison.peek() {
                 None | Some(SeedVerdict::OneCluster(_)) => return comparison.clone(),
                 Some(SeedVerdict::TwoClusters(conflict)) => earlier_conflict = Some(conflict.clone()),
-                Some(SeedVerdict::NoAnswer) => {}
+                Some(SeedVerdict::NoResponse) => {}
             }
         }
 
         let task = tokio::spawn(compare(seeds.to_vec(), earlier_conflict, self.others_timeout));
-        let verdict = task.map(|joined| joined.unwrap_or(SeedVerdict::NoAnswer));
+        let verdict = task.map(|joined| joined.unwrap_or(SeedVerdict::NoResponse));
         let shared_verdict = verdict.boxed().shared();
         *latest = Some(shared_verdict.clone());
         shared_verdict
@@ -151,7 +151,7 @@ fn decide(answers: &[ClusterResponse], earlier_conflict: Option<Box<SeedConflict
 
     // A suspended cluster has given way to another one, so the two do not conflict.
     let mut serving = answers.iter().filter(|answer| !answer.is_suspended);
-    let Some(one) = serving.next() else { return SeedVerdict::NoAnswer };
+    let Some(one) = serving.next() else { return SeedVerdict::NoResponse };
     let Some(other) = serving.find(|answer| answer.cluster.id != one.cluster.id) else {
         return SeedVerdict::OneCluster(one.cluster.clone());
     };

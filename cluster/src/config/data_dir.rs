@@ -87,7 +87,7 @@ pub enum IdentityError {
     /// Another process uses the directory.
     #[error("the data directory {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
     InUse { path: PathBuf },
-    /// A newer program wrote the folder.
+    /// A newer program wrote the data directory.
     #[error(
         "the data directory {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}", path.display()
     )]
@@ -96,7 +96,7 @@ pub enum IdentityError {
         /// The format recorded in the directory.
         found: u32,
     },
-    /// A build from before the first release wrote the folder.
+    /// A build from before the first release wrote the data directory.
     #[error(
         "the data directory {} was written by an earlier build, and was not changed: keep a build from before commit 98b17ebd. \
          To start without the cached blocks and its cluster's settings, empty the data directory and any slabs of --nvme-slab",
@@ -125,7 +125,7 @@ pub enum IdentityError {
         /// The missing directory.
         path: PathBuf,
     },
-    /// The folder belongs to another node.
+    /// The data directory belongs to another node.
     #[error(
         "the data directory {} belongs to node {found:?}, not {wanted:?}; use the data directory of {wanted:?}, or omit \
          --name",
@@ -138,7 +138,7 @@ pub enum IdentityError {
         /// Name in the configuration.
         wanted: String,
     },
-    /// The folder belongs to another cluster.
+    /// The data directory belongs to another cluster.
     #[error(
         "the data directory {} belongs to cluster {found}, not {wanted}; correct --cluster-id or use another \
          --data-dir",
@@ -151,7 +151,7 @@ pub enum IdentityError {
         /// Cluster in the configuration.
         wanted: ClusterId,
     },
-    /// The folder belongs to a cluster with another name.
+    /// The data directory belongs to a cluster with another name.
     #[error(
         "the data directory {} belongs to a cluster with the name \"{found}\", not \"{wanted}\"; the name of a cluster \
          cannot change: correct --cluster-name or use another --data-dir",

@@ -1,6 +1,6 @@
-//! The Raft groups that run on this node, and the metadata folder that stores them.
+//! The Raft groups that run on this node, and the metadata directory that stores them.
 //!
-//! A storage node runs no group. The control group starts if the folder has its log, if this node forms the cluster, or when
+//! A storage node runs no group. The control group starts if its log exists, if this node forms the cluster, or when
 //! a leader sends the first message. The directory groups follow once the control state has their number. After the node
 //! leaves all groups, it discards its copy of the directory and stops them.
 
@@ -75,7 +75,7 @@ pub(crate) struct GroupSet {
 }
 
 /// The metadata directory after it was opened, before any group runs.
-pub(super) struct OpenFolder {
+pub(super) struct OpenMetadataDir {
     storage: MetadataStorage,
     /// The control state stored in the metadata directory.
     pub(super) control: Arc<ControlState>,
@@ -104,7 +104,7 @@ impl LocalGroups {
     pub(super) fn new(
         config: Arc<ClusterConfig>,
         tuning: Tuning,
-        folder: OpenFolder,
+        folder: OpenMetadataDir,
         peers: Peers,
         stopping: CancellationToken,
     ) -> Self {
@@ -308,7 +308,7 @@ impl LocalGroups {
     /// Adapts the running groups to the control state. Starts the directory groups once their number is known. On a node
     /// that has become a storage node, discards the copies of the groups that it has left, and then stops all groups.
     ///
-    /// Does nothing while the folder is closed or the control group does not run.
+    /// Does nothing while the metadata directory is closed or the control group does not run.
     ///
     /// # Errors
     /// [`StartError`] if a log cannot be read or discarded. The call may be repeated.
@@ -535,7 +535,7 @@ impl GroupSet {
     }
 }
 
-impl OpenFolder {
+impl OpenMetadataDir {
     /// Opens the metadata directory, and loads the control state.
     ///
     /// # Errors

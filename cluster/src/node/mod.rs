@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::control::{ControlState, ControlView};
-use self::groups::OpenFolder;
+use self::groups::OpenMetadataDir;
 pub(crate) use self::groups::{GroupSet, LocalGroups, SaveOutcome};
 pub(crate) use self::leaders::{Leaders, RelayedLeader, leader_from_wire, not_leader};
 pub use self::links::NetworkProblems;
@@ -63,7 +63,7 @@ impl NodeParts {
     /// # Errors
     /// [`StartError`]. None of them is transient.
     pub(crate) async fn open(mut config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
-        let folder = OpenFolder::open(&config).await?;
+        let folder = OpenMetadataDir::open(&config).await?;
         // A recovery on this node has started an epoch that replaces the one from joining.
         if let Some(epoch) = folder.epoch {
             config.epoch = epoch;

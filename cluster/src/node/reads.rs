@@ -68,7 +68,7 @@ impl Freshness {
 enum ReadIndexAttempt {
     Index(LogIndex),
     NotLeader(Option<MemberContact>),
-    NoAnswer,
+    NoResponse,
     Stopped,
 }
 
@@ -198,7 +198,7 @@ impl Reads {
             match self.attempt(group, leader, limit).await {
                 ReadIndexAttempt::Index(index) => return Ok(index),
                 ReadIndexAttempt::NotLeader(leader) => hint = leader,
-                ReadIndexAttempt::NoAnswer => {}
+                ReadIndexAttempt::NoResponse => {}
                 ReadIndexAttempt::Stopped => return Err(ReadError::Stopped { group }),
             }
 
@@ -221,7 +221,7 @@ impl Reads {
         let Some(leader) = leader else {
             return match self.groups.failure_of(group) {
                 Some(_) => ReadIndexAttempt::Stopped,
-                None => ReadIndexAttempt::NoAnswer,
+                None => ReadIndexAttempt::NoResponse,
             };
         };
         if leader.node == self.control.node_id() {
@@ -230,16 +230,16 @@ impl Reads {
         tokio::select! {
             attempt = self.read_index_from(group, &leader, limit) => attempt,
             // A stopped leader does not respond, but its connection stays open.
-            () = self.leaders.leader_lost(group, leader.node) => ReadIndexAttempt::NoAnswer,
+            () = self.leaders.leader_lost(group, leader.node) => ReadIndexAttempt::NoResponse,
         }
     }
 
     async fn read_index_locally(&self, group: GroupId, limit: Duration) -> ReadIndexAttempt {
-        let Some(local) = self.groups.find(group) else { return ReadIndexAttempt::NoAnswer };
+        let Some(local) = self.groups.find(group) else { return ReadIndexAttempt::NoResponse };
         match local.read_index(limit).await {
             ReadIndexResult::Index(index) => ReadIndexAttempt::Index(index),
             ReadIndexResult::NotLeader(leader) => ReadIndexAttempt::NotLeader(leader),
-            ReadIndexResult::NoQuorum => ReadIndexAttempt::NoAnswer,
+            ReadIndexResult::NoQuorum => ReadIndexAttempt::NoResponse,
             ReadIndexResult::Stopped => ReadIndexAttempt::Stopped,
         }
     }
@@ -258,7 +258,7 @@ impl Reads {
             // Only a leader confirms a read.
             ReadIndexAttempt::Index(_) => Some(member),
             ReadIndexAttempt::NotLeader(leader) => leader,
-            ReadIndexAttempt::NoAnswer | ReadIndexAttempt::Stopped => None,
+            ReadIndexAttempt::NoResponse | ReadIndexAttempt::Stopped => None,
         }
     }
 
@@ -270,7 +270,7 @@ impl Reads {
         limit: Duration,
     ) -> ReadIndexAttempt {
         let Ok(mut client) = self.peers.cluster_client(member.node, &member.address) else {
-            return ReadIndexAttempt::NoAnswer;
+            return ReadIndexAttempt::NoResponse;
         };
         let mut request =
             Request::new(v1::ReadIndexRequest { epoch: self.peers.epoch_bytes(), group_id: group.0 });
@@ -280,14 +280,14 @@ impl Reads {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
                 tracing::debug!(leader = %member.node, %group, %status, "a read was not confirmed");
-                return ReadIndexAttempt::NoAnswer;
+                return ReadIndexAttempt::NoResponse;
             }
-            Err(_) => return ReadIndexAttempt::NoAnswer,
+            Err(_) => return ReadIndexAttempt::NoResponse,
         };
         match response.result {
             Some(ReadIndexReply::LogIndex(index)) => ReadIndexAttempt::Index(LogIndex(index)),
             Some(ReadIndexReply::NotLeader(other)) => ReadIndexAttempt::NotLeader(leader_from_wire(other)),
-            None => ReadIndexAttempt::NoAnswer,
+            None => ReadIndexAttempt::NoResponse,
         }
     }
 }

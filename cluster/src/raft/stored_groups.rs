@@ -17,7 +17,7 @@ use prost::Message;
 use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
 use super::replicated_state::{LogPosition, ReplicatedState};
-use super::snapshot::{SnapshotFolder, SnapshotRate, SnapshotWriter};
+use super::snapshot::{SnapshotDir, SnapshotRate, SnapshotWriter};
 use super::state_machine::{ControlCopies, StateMachine};
 use super::types::{CommandBytes, Entry, LogId, Proposal, SnapshotMeta, StoredMembership};
 use crate::state::{Control, State};
@@ -176,7 +176,7 @@ impl StoredGroups {
         let records = if group.id == GroupId::CONTROL { control.state.records() } else { Vec::new() };
         let meta = SnapshotMeta { last_log_id: Some(group.last), last_membership: group.membership.clone() };
 
-        let snapshots = SnapshotFolder::open(&self.database, group.id)?;
+        let snapshots = SnapshotDir::open(&self.database, group.id)?;
         let path = snapshots.unfinished_path("recover");
         let rate = SnapshotRate::new(Arc::default(), Instant::now());
         let mut writer =
@@ -212,7 +212,7 @@ impl StoredGroup {
     fn scan(id: GroupId, database: &Database, log: LogStore) -> io::Result<Self> {
         let mut last = None;
         let mut membership = StoredMembership::default();
-        if let Some(snapshot) = SnapshotFolder::open(database, id)?.current() {
+        if let Some(snapshot) = SnapshotDir::open(database, id)?.current() {
             last = snapshot.meta.last_log_id;
             membership = snapshot.meta.last_membership;
         }

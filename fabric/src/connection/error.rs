@@ -87,7 +87,7 @@ pub enum ConnectionError {
     #[error("the peer was refused: {}", .0.reason)]
     Refused(Goodbye),
     /// The peer closed the connection and gave a reason.
-    #[error("the peer ended the connection: {}", .0.reason)]
+    #[error("the peer closed the connection: {}", .0.reason)]
     Goodbye(Goodbye),
 }
 

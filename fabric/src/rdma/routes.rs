@@ -150,6 +150,8 @@ pub(super) fn plan_routes(
 
 /// Returns the preferred route of the fastest NIC that shares a subnet with the node, and so needs no router. Returns
 /// `None` if no NIC does.
+///
+/// The result is a spare in case all NICs in the subnet are dropped as slow. A named NIC is never dropped, so its rate is ignored.
 fn fastest_route_in_subnet(pairings: &[Pairing<'_>]) -> Option<RdmaRoute> {
     let in_subnet = (0..pairings.len()).filter(|position| pairings[*position].is_in_subnet);
     let fastest = in_subnet.max_by_key(|position| pairings[*position].nic.rate_unless_named())?;

@@ -438,7 +438,8 @@ fn nic_of(port: &RdmaPort) -> LocalNic {
     }
 }
 
-/// Returns the NIC with an address that the operator has chosen, also if sysfs does not show it.
+/// Returns the NIC for an `ip` that the operator has chosen, with only that address and its GIDs. If sysfs lists no such port,
+/// returns a placeholder with an unknown subnet and rate.
 fn nic_with_address(ip: IpAddr) -> LocalNic {
     let Some(port) = RdmaPort::with_address(ip) else {
         // The subnet is unknown. With this prefix no target is in it, and the longest common prefix decides.

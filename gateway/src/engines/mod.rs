@@ -3,10 +3,10 @@
 //! Requests go to the OpenAI-compatible paths that vLLM and SGLang serve alike. The engine renders the prompt and parses the
 //! model's output.
 
-mod answer;
 mod client;
 mod description;
 mod health;
+mod output_stream;
 mod rank;
 mod tokenize;
 
@@ -27,13 +27,13 @@ use tokio::sync::Notify;
 use uuid::Uuid;
 
 use crate::protocols::{ApiError, ErrorKind, Protocol};
-pub use answer::OutputStream;
 pub use client::EngineClient;
 pub(crate) use client::crypto_provider;
 use client::{CONNECT_TIMEOUT, is_connect_error, read_start};
 pub use description::{EngineDescription, EngineTraits, StepLimits};
 use health::EngineHealth;
 pub use health::{ProbeOutcome, SilenceLimits};
+pub use output_stream::OutputStream;
 pub use rank::{EngineRank, SpeculationPermit};
 
 /// Timeout of a request that computes no tokens, such as for an engine's models, description or metrics. Such a request does

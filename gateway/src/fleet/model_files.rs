@@ -15,7 +15,7 @@ const FILES: [&str; 3] = ["tokenizer.json", "tokenizer_config.json", "chat_templ
 
 /// A directory, and its files' modification times.
 #[derive(PartialEq, Eq, Hash)]
-struct FolderVersion {
+struct ModelDirVersion {
     folder: PathBuf,
     /// The time for each of the [`FILES`]; `None` if it is missing.
     modified_at: [Option<SystemTime>; FILES.len()],
@@ -24,7 +24,7 @@ struct FolderVersion {
 /// The models in memory.
 #[derive(Default)]
 pub(super) struct ModelFiles {
-    loaded: Mutex<HashMap<FolderVersion, Arc<Model>>>,
+    loaded: Mutex<HashMap<ModelDirVersion, Arc<Model>>>,
 }
 
 impl ModelFiles {
@@ -60,7 +60,7 @@ impl ModelFiles {
     /// if a file's modification time has changed.
     async fn read(&self, folder: PathBuf) -> anyhow::Result<Arc<Model>> {
         let modified_at = FILES.map(|file| modification_time(&folder.join(file)));
-        let version = FolderVersion { folder: folder.clone(), modified_at };
+        let version = ModelDirVersion { folder: folder.clone(), modified_at };
         if let Some(model) = self.loaded.lock().get(&version) {
             return Ok(Arc::clone(model));
         }

@@ -16,7 +16,7 @@ use super::{EngineRequest, EventWriter, record_stage};
 use crate::engines::{Engine, OutputStream, ProbeOutcome};
 use crate::fleet::ServedModel;
 use crate::placement::{EngineFilter, PlacedRequest, Prefill, QueueSlot};
-use crate::protocols::{Answer, ApiError, ErrorKind};
+use crate::protocols::{ApiError, ErrorKind, ModelResponse};
 use crate::tenants::UnfinishedUsage;
 
 /// Attempts that may fail after an engine has received the request. The request itself may crash engines, and must not
@@ -84,7 +84,7 @@ impl Attempts {
         mut self,
         prepared: &mut EngineRequest,
         clock: &mut WaitClock<'_>,
-        answer: &Answer,
+        answer: &ModelResponse,
         mut writer: Option<&mut EventWriter>,
     ) -> Result<StartedOutput, ApiError> {
         loop {
@@ -137,7 +137,7 @@ impl Attempts {
         &mut self,
         prepared: &EngineRequest,
         clock: &mut WaitClock<'_>,
-        answer: &Answer,
+        answer: &ModelResponse,
         mut writer: Option<&mut EventWriter>,
     ) -> Result<PlacedRequest, ApiError> {
         let placement = Arc::clone(&self.served.placement);
@@ -202,7 +202,7 @@ impl Attempts {
         wait: Duration,
         clock: &mut WaitClock<'_>,
         writer: &mut EventWriter,
-        answer: &Answer,
+        answer: &ModelResponse,
     ) -> Result<(), ApiError> {
         // Other requests must not wait for the prefix of this one meanwhile.
         self.prefill = None;
@@ -274,7 +274,7 @@ impl Attempts {
         };
         let (stream, first) = match began {
             Ok(began) => began,
-            Err(error) if matches!(error.kind, ErrorKind::AnswerTooLarge | ErrorKind::MemoryFull) => {
+            Err(error) if matches!(error.kind, ErrorKind::ResponseTooLarge | ErrorKind::MemoryFull) => {
                 // The engine reports its usage at the end of the body, which is not read.
                 if !is_streamed {
                     usage.tokens = usage.tokens.saturating_add(prepared.choice_tokens_max);

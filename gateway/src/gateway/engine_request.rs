@@ -15,7 +15,7 @@ use crate::memory::Provenance;
 use crate::placement::{PlacedRequest, PlacementRequest};
 use crate::protocols::conversation::ItemContent;
 use crate::protocols::{
-    Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, StopReason, Usage,
+    ApiError, ErrorKind, GenerateRequest, ModelResponse, Protocol, ResponseItem, StopReason, Usage,
 };
 use crate::sessions::{PromptSource, SessionTurn};
 use crate::tenants::{MediaScope, RequestMemory, Tenant};
@@ -176,7 +176,7 @@ impl EngineRequest {
     }
 
     /// Whether the request comes from a subagent that has finished because its `answer` calls no further tool.
-    pub(super) fn ends_subagent(&self, answer: &Answer) -> bool {
+    pub(super) fn ends_subagent(&self, answer: &ModelResponse) -> bool {
         let hints = &self.request.hints;
         hints.parent.is_some() && !hints.is_prewarm && answer.stop == StopReason::EndOfTurn
     }
@@ -301,12 +301,12 @@ impl EngineRequest {
 
     /// Checks a complete `answer` for misconfiguration: compares the predicted prompt length with the engine's count, and
     /// logs advice if the engine seems to be missing a flag. `usage` is the `usage` object in the engine's JSON.
-    pub(super) fn examine(&self, engine: &Engine, answer: &Answer, usage: &Value) {
+    pub(super) fn examine(&self, engine: &Engine, answer: &ModelResponse, usage: &Value) {
         if self.prompt.is_exact && usage["prompt_tokens"].is_u64() {
             self.check_prediction(engine, answer.usage.prompt_tokens);
         }
 
-        if let Some(AnswerItem::Text(text)) = answer.items.first()
+        if let Some(ResponseItem::Text(text)) = answer.items.first()
             && text.contains("</think>")
         {
             engine.advise("a response has `</think>` in its text; if the model reasons, start the engine with --reasoning-parser NAME");
@@ -344,7 +344,7 @@ impl EngineRequest {
 
     /// Records a complete response's durations and token counts in the metrics and in the current span, under the names that
     /// OpenTelemetry defines. `first_token_s` and `total_s` are the seconds until the first and the last chunk.
-    pub(super) fn measure(&self, answer: &Answer, first_token_s: f64, total_s: f64) {
+    pub(super) fn measure(&self, answer: &ModelResponse, first_token_s: f64, total_s: f64) {
         let Usage { prompt_tokens, cached_tokens, output_tokens, .. } = answer.usage;
         let operation = match self.request.protocol {
             Protocol::Completions => "text_completion",

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::protocols::{Answer, ApiError, ErrorKind, EventEncoder, OutputEvent};
+use crate::protocols::{ApiError, ErrorKind, EventEncoder, ModelResponse, OutputEvent};
 
 /// Total time for which an unfinished response waits while its client's buffer is full. It is short, because the request
 /// occupies a slot on an engine meanwhile.
@@ -99,7 +99,7 @@ impl EventWriter {
     /// silent stream. If a ping cannot be sent, `work` is dropped and that error is returned.
     pub(super) async fn with_pings<T>(
         writer: Option<&mut Self>,
-        answer: &Answer,
+        answer: &ModelResponse,
         work: impl Future<Output = Result<T, ApiError>>,
     ) -> Result<T, ApiError> {
         let Some(writer) = writer else { return work.await };
@@ -117,26 +117,26 @@ impl EventWriter {
     }
 
     /// Writes the response's opening events.
-    pub(super) async fn start(&mut self, answer: &Answer) -> Result<(), ApiError> {
+    pub(super) async fn start(&mut self, answer: &ModelResponse) -> Result<(), ApiError> {
         self.has_started = true;
         let events = self.encoder.start(answer);
         self.send(events).await
     }
 
     /// Writes the events for one output event of the model.
-    pub(super) async fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Result<(), ApiError> {
+    pub(super) async fn push(&mut self, event: &OutputEvent, answer: &ModelResponse) -> Result<(), ApiError> {
         let events = self.encoder.push(event, answer);
         self.send(events).await
     }
 
     /// Writes an engine chunk, if the protocol's clients receive chunks.
-    pub(super) async fn pass_on(&mut self, chunk: Value, answer: &Answer) -> Result<(), ApiError> {
+    pub(super) async fn pass_on(&mut self, chunk: Value, answer: &ModelResponse) -> Result<(), ApiError> {
         let event = self.encoder.pass_on(chunk, answer);
         self.send(event.into_iter().collect()).await
     }
 
     /// Writes a complete response's closing events.
-    pub(super) async fn finish(&mut self, answer: &Answer) -> Result<(), ApiError> {
+    pub(super) async fn finish(&mut self, answer: &ModelResponse) -> Result<(), ApiError> {
         self.remaining_wait = ENDING_WAIT_MAX;
         let events = self.encoder.finish(answer);
         self.send(events).await
@@ -145,7 +145,7 @@ impl EventWriter {
     /// Reports an error to the client, and closes the stream. If the response has not started, the error itself is put into
     /// the channel first, so that the HTTP handler can still choose the status. The error always follows as an event too, for
     /// a response that has status 200.
-    pub(super) async fn fail(mut self, error: &ApiError, answer: &Answer) {
+    pub(super) async fn fail(mut self, error: &ApiError, answer: &ModelResponse) {
         self.remaining_wait = ENDING_WAIT_MAX;
         if !self.has_started {
             let _gone = self.events.send(Err(error.clone())).await;

@@ -26,7 +26,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 use crate::engines::{EngineRank, OutputStream};
 use crate::fleet::{Fleet, ServedModel};
 use crate::protocols::chat::empty_completion;
-use crate::protocols::{Answer, ApiError, ErrorKind, OutputReader, Protocol, StopReason, Usage};
+use crate::protocols::{ApiError, ErrorKind, ModelResponse, OutputReader, Protocol, StopReason, Usage};
 use crate::tenants::{RetentionBudgets, Tenant, UnfinishedUsage};
 pub use access_log::{AccessDetails, AccessRecord};
 use attempts::{Attempts, StartedOutput};
@@ -169,7 +169,7 @@ impl Gateway {
     ) -> Result<Vec<u8>, ApiError> {
         let trace = continue_trace(trace);
         let protocol = prepared.request.protocol;
-        let mut answer = Answer::new(protocol.id_prefix(), &prepared.request.model);
+        let mut answer = ModelResponse::new(protocol.id_prefix(), &prepared.request.model);
         answer.usage.prompt_tokens = prepared.prompt.tokens.len();
         record.details().model = Some(answer.model.clone());
         record.details().trace_id = Some(trace.trace_id.to_string());
@@ -215,7 +215,7 @@ impl Gateway {
     async fn run(
         &self,
         prepared: &mut EngineRequest,
-        answer: &mut Answer,
+        answer: &mut ModelResponse,
         record: &AccessRecord,
         clock: &mut WaitClock<'_>,
         mut writer: Option<&mut EventWriter>,
@@ -260,7 +260,7 @@ impl Gateway {
     /// for the client, which is empty for a stream.
     async fn answer_prewarm(
         prepared: &EngineRequest,
-        answer: &mut Answer,
+        answer: &mut ModelResponse,
         writer: Option<&mut EventWriter>,
     ) -> Result<Vec<u8>, ApiError> {
         let request = &prepared.request;
@@ -285,7 +285,7 @@ impl Gateway {
 
     /// Stores what the tenant's later requests need from a complete response: its exact tool call arguments, the response
     /// itself if it can be continued by id, and its session.
-    fn remember(prepared: &EngineRequest, answer: &Answer) {
+    fn remember(prepared: &EngineRequest, answer: &ModelResponse) {
         let request = &prepared.request;
         let memory = prepared.tenant.memory();
         for call in answer.calls() {
@@ -299,7 +299,7 @@ impl Gateway {
 
     /// Completes the hints for a request that `rank` has served: restarts the prompt's retention in the tenant's budget, and
     /// sends the hints that the engine has not received.
-    fn finish_hints(&self, prepared: &EngineRequest, answer: &Answer, rank: &EngineRank) {
+    fn finish_hints(&self, prepared: &EngineRequest, answer: &ModelResponse, rank: &EngineRank) {
         let is_last = prepared.ends_subagent(answer);
         self.budgets.renew(&prepared.hints.retention, prepared.hints.demoted_from(is_last));
         if rank.engine.traits().is_sglang {
@@ -327,7 +327,7 @@ async fn relay_chunks(
     prepared: &EngineRequest,
     first: Option<Value>,
     stream: &mut OutputStream,
-    answer: &mut Answer,
+    answer: &mut ModelResponse,
     usage: &mut UnfinishedUsage,
     mut writer: Option<&mut EventWriter>,
 ) -> Result<EngineOutput, ApiError> {

@@ -18,7 +18,7 @@ use crate::fleet::{Fleet, ServedModel};
 use crate::placement::{EngineFilter, PlacementRequest};
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
 use crate::protocols::hints::{Precedence, RequestHints};
-use crate::protocols::{Answer, ApiError, OutputReader};
+use crate::protocols::{ApiError, ModelResponse, OutputReader};
 use crate::sessions::PromptSource;
 use crate::tenants::{Retention, Tenant, UnfinishedUsage};
 
@@ -52,7 +52,7 @@ struct Prefetch {
 }
 
 /// Starts the speculative prefill and the prefetch that a request has asked for, after its `answer`.
-pub(super) fn prepare_in_background(fleet: &Arc<Fleet>, mut prepared: EngineRequest, answer: &Answer) {
+pub(super) fn prepare_in_background(fleet: &Arc<Fleet>, mut prepared: EngineRequest, answer: &ModelResponse) {
     let hints = &prepared.request.hints;
     let is_wanted = hints.computes_next_prompt || hints.wants_prefetch();
     let has_ended = hints.ends_conversation() || prepared.ends_subagent(answer);
@@ -171,7 +171,7 @@ impl SpeculativePrefill {
             }
         };
 
-        let mut answer = Answer::default();
+        let mut answer = ModelResponse::default();
         OutputReader::default().read_usage(&body, &mut answer);
         usage.tokens = answer.usage.computed_tokens();
         if rank.engine.traits().is_sglang {
@@ -249,7 +249,7 @@ impl Prefetch {
 /// Appends a response to its conversation, followed by placeholders for the client's next messages: a result for each of the
 /// last calls, or else a user message. What a template omits depends on which kind follows. A conversation that does not end
 /// with model output gets no placeholders.
-fn append_next_turn(conversation: &mut Conversation, answer: &Answer) {
+fn append_next_turn(conversation: &mut Conversation, answer: &ModelResponse) {
     let items = &mut conversation.items;
     for generated in &answer.items {
         items.push(Item::new(None, ItemContent::from(generated)));

@@ -21,7 +21,7 @@ enum Rewrite {
     /// The texts in a message of the assistant are joined.
     JoinTexts,
     /// Consecutive messages of the assistant are joined, up to the first one with calls.
-    JoinAnswers,
+    JoinAssistantMessages,
     /// Developer messages become system messages. vLLM would move all of them to the front.
     DeveloperAsSystem,
     /// All system messages become user messages.
@@ -52,8 +52,8 @@ const PROBES: [(&str, Rewrite); 13] = [
     ("user call call result result", Rewrite::OneCall),
     ("user call result user", Rewrite::JoinUserToResult),
     ("user text part user", Rewrite::JoinTexts),
-    ("user text text user", Rewrite::JoinAnswers),
-    ("user text call result", Rewrite::JoinAnswers),
+    ("user text text user", Rewrite::JoinAssistantMessages),
+    ("user text call result", Rewrite::JoinAssistantMessages),
     ("user call result reference", Rewrite::ReferencesAsText),
 ];
 
@@ -81,8 +81,13 @@ impl Rewrites {
     /// code handles these kinds of messages, so the template alone does not show whether they are accepted.
     pub(super) fn for_unknown_engine() -> Self {
         Self(
-            [Rewrite::ReferencesAsText, Rewrite::JoinTexts, Rewrite::JoinAnswers, Rewrite::DeveloperAsSystem]
-                .into(),
+            [
+                Rewrite::ReferencesAsText,
+                Rewrite::JoinTexts,
+                Rewrite::JoinAssistantMessages,
+                Rewrite::DeveloperAsSystem,
+            ]
+            .into(),
         )
     }
 
@@ -170,7 +175,7 @@ impl Rewrite {
                     }
                 }
             }
-            Self::JoinAnswers => messages = join_answers(messages),
+            Self::JoinAssistantMessages => messages = join_assistant_messages(messages),
             Self::DeveloperAsSystem => {
                 change_role(&mut messages, |message| message["role"] == "developer", "system");
             }
@@ -287,7 +292,7 @@ fn join_references(messages: &mut Vec<Value>) {
 }
 
 /// Merges consecutive messages of the assistant. A message with tool calls gets no later message appended.
-fn join_answers(messages: Vec<Value>) -> Vec<Value> {
+fn join_assistant_messages(messages: Vec<Value>) -> Vec<Value> {
     let mut joined: Vec<Value> = Vec::new();
     for message in messages {
         if message["role"] == "assistant"

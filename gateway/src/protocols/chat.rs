@@ -6,7 +6,9 @@ use axum::response::sse::Event;
 use dynamo_protocols::types as api;
 use serde_json::{Map, Value, json};
 
-use super::{Answer, ApiError, EventEncoder, Fields, GenerateRequest, Protocol, parse_part, parse_parts};
+use super::{
+    ApiError, EventEncoder, Fields, GenerateRequest, ModelResponse, Protocol, parse_part, parse_parts,
+};
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, TOOLS_MAX, ToolCall, ToolDefinition, text_of,
 };
@@ -312,7 +314,7 @@ pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
 
 /// Adapts an engine's response body or chunk for the client: sets the gateway's id, model name and cached token counts, and
 /// removes the KV transfer fields. In a whole body, calls to free-text `tools` are converted back to the `custom` form.
-pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) -> Value {
+pub(super) fn to_body(mut body: Value, answer: &ModelResponse, tools: &Conversation) -> Value {
     let Some(fields) = body.as_object_mut() else { return body };
     fields.insert("id".into(), answer.id.as_str().into());
     fields.insert("model".into(), answer.model.as_str().into());
@@ -335,7 +337,7 @@ pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) ->
 }
 
 /// Returns what an engine would send for an `answer` without any tokens: the body, or the stream chunks.
-pub(crate) fn empty_completion(answer: &Answer, is_streamed: bool) -> Vec<Value> {
+pub(crate) fn empty_completion(answer: &ModelResponse, is_streamed: bool) -> Vec<Value> {
     let (object, field) =
         if is_streamed { ("chat.completion.chunk", "delta") } else { ("chat.completion", "message") };
     let choice =
@@ -354,7 +356,7 @@ pub(crate) fn empty_completion(answer: &Answer, is_streamed: bool) -> Vec<Value>
 }
 
 /// Writes a response's cache read and cache write token counts into the engine's `usage`.
-fn write_cache_counts(usage: &mut Map<String, Value>, answer: &Answer) {
+fn write_cache_counts(usage: &mut Map<String, Value>, answer: &ModelResponse) {
     let mut details = match usage.get_mut("prompt_tokens_details") {
         Some(Value::Object(details)) => std::mem::take(details),
         _ => Map::new(),
@@ -425,7 +427,7 @@ impl ChatEncoder {
     /// Removes streamed fragments of free-text tool calls from a chunk's `delta`, because the text can be extracted only from
     /// complete arguments. `finished` is the whole response if this is the last chunk. The complete calls are then added to
     /// the `delta`.
-    fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&Answer>) {
+    fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&ModelResponse>) {
         let mut calls = Vec::new();
         if let Some(Value::Array(pieces)) = delta.shift_remove("tool_calls") {
             for piece in pieces {
@@ -456,7 +458,7 @@ impl ChatEncoder {
 }
 
 impl EventEncoder for ChatEncoder {
-    fn pass_on(&mut self, mut chunk: Value, answer: &Answer) -> Option<Event> {
+    fn pass_on(&mut self, mut chunk: Value, answer: &ModelResponse) -> Option<Event> {
         // The gateway always requests the usage from the engine.
         if !self.includes_usage {
             let usage = chunk.as_object_mut()?.shift_remove("usage").unwrap_or_default();
@@ -476,15 +478,15 @@ impl EventEncoder for ChatEncoder {
         Some(Event::default().data(chunk.to_string()))
     }
 
-    fn finish(&mut self, _: &Answer) -> Vec<Event> {
+    fn finish(&mut self, _: &ModelResponse) -> Vec<Event> {
         vec![Event::default().data("[DONE]")]
     }
 
-    fn fail(&mut self, error: &ApiError, _: &Answer) -> Vec<Event> {
+    fn fail(&mut self, error: &ApiError, _: &ModelResponse) -> Vec<Event> {
         vec![Event::default().data(error.to_body(Protocol::Chat).to_string())]
     }
 
-    fn ping(&mut self, _: &Answer) -> Vec<Event> {
+    fn ping(&mut self, _: &ModelResponse) -> Vec<Event> {
         vec![Event::default().comment("ping")]
     }
 }

@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 
 use super::chat::read_tool_choice;
 use super::{
-    Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, StopReason,
-    Usage, is_media, parse_part, parse_parts, to_u32, typed_event,
+    ApiError, EventEncoder, Fields, GenerateRequest, ModelResponse, OutputEvent, Protocol, ResponseItem,
+    StopReason, Usage, is_media, parse_part, parse_parts, to_u32, typed_event,
 };
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolCall, ToolDefinition};
 
@@ -397,12 +397,12 @@ fn translate_tool_choice(choice: Value) -> Result<Value, ApiError> {
 }
 
 /// Returns the response body.
-pub(super) fn to_body(answer: &Answer) -> Value {
+pub(super) fn to_body(answer: &ModelResponse) -> Value {
     json!(to_message(answer))
 }
 
 /// Returns the message with all response items so far.
-fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
+fn to_message(answer: &ModelResponse) -> api::AnthropicMessageResponse {
     let api::AnthropicMessageDeltaBody { stop_reason, stop_sequence } = to_stop(&answer.stop);
     api::AnthropicMessageResponse {
         id: answer.id.clone(),
@@ -418,14 +418,14 @@ fn to_message(answer: &Answer) -> api::AnthropicMessageResponse {
 
 /// Converts a response item to a Messages content block. Returns `None` for a tool call whose arguments are incomplete
 /// because the response reached its token limit.
-fn block_of(item: &AnswerItem, stop: &StopReason) -> Option<OutputBlock> {
+fn block_of(item: &ResponseItem, stop: &StopReason) -> Option<OutputBlock> {
     Some(match item.clone() {
-        AnswerItem::Reasoning(thinking) => {
+        ResponseItem::Reasoning(thinking) => {
             OutputBlock::Thinking { signature: signature(&thinking), thinking }
         }
-        AnswerItem::Text(text) => OutputBlock::Text { text, citations: None },
-        AnswerItem::ToolCall(call) if *stop == StopReason::Length && !call.has_object() => return None,
-        AnswerItem::ToolCall(call) => {
+        ResponseItem::Text(text) => OutputBlock::Text { text, citations: None },
+        ResponseItem::ToolCall(call) if *stop == StopReason::Length && !call.has_object() => return None,
+        ResponseItem::ToolCall(call) => {
             OutputBlock::ToolUse { input: call.arguments_object(), id: call.id, name: call.name }
         }
     })
@@ -488,16 +488,16 @@ impl MessagesEncoder {
     }
 
     /// Returns the events that end the open block, if there is one. `item` is its complete content.
-    fn close(&self, item: Option<&AnswerItem>) -> Vec<StreamEvent> {
+    fn close(&self, item: Option<&ResponseItem>) -> Vec<StreamEvent> {
         let Some(index) = self.block_count.checked_sub(1) else { return Vec::new() };
         let mut events = Vec::new();
         match item {
-            Some(AnswerItem::Reasoning(text)) => {
+            Some(ResponseItem::Reasoning(text)) => {
                 let delta = Delta::SignatureDelta { signature: signature(text) };
                 events.push(StreamEvent::ContentBlockDelta { index, delta });
             }
             // `to_delta` has not streamed these arguments.
-            Some(AnswerItem::ToolCall(call)) if !call.begins_object() => {
+            Some(ResponseItem::ToolCall(call)) if !call.begins_object() => {
                 let delta = Delta::InputJsonDelta { partial_json: call.arguments_object().to_string() };
                 events.push(StreamEvent::ContentBlockDelta { index, delta });
             }
@@ -510,12 +510,12 @@ impl MessagesEncoder {
 
 /// Converts a model output `event` to a delta for the open content block; `None` if there is nothing to send yet. The
 /// `answer` must contain the event already.
-fn to_delta(event: &OutputEvent, answer: &Answer) -> Option<Delta> {
+fn to_delta(event: &OutputEvent, answer: &ModelResponse) -> Option<Delta> {
     match event {
         OutputEvent::Reasoning(text) => Some(Delta::ThinkingDelta { thinking: text.clone() }),
         OutputEvent::Text(text) => Some(Delta::TextDelta { text: text.clone() }),
         OutputEvent::Arguments(text) => match answer.items.last() {
-            Some(AnswerItem::ToolCall(call)) if call.begins_object() => {
+            Some(ResponseItem::ToolCall(call)) if call.begins_object() => {
                 Some(Delta::InputJsonDelta { partial_json: text.clone() })
             }
             // Arguments that do not start like an object are sent as an object when their block ends.
@@ -530,12 +530,12 @@ fn encode(event: StreamEvent) -> Event {
 }
 
 impl EventEncoder for MessagesEncoder {
-    fn start(&mut self, answer: &Answer) -> Vec<Event> {
+    fn start(&mut self, answer: &ModelResponse) -> Vec<Event> {
         let message = api::AnthropicMessageResponse { stop_reason: None, ..to_message(answer) };
         vec![encode(StreamEvent::MessageStart { message })]
     }
 
-    fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
+    fn push(&mut self, event: &OutputEvent, answer: &ModelResponse) -> Vec<Event> {
         let mut events = Vec::new();
         // The event belongs to the last item, which starts with it if there are more items than blocks.
         if to_u32(answer.items.len()) > self.block_count {
@@ -549,7 +549,7 @@ impl EventEncoder for MessagesEncoder {
         events.into_iter().map(encode).collect()
     }
 
-    fn finish(&mut self, answer: &Answer) -> Vec<Event> {
+    fn finish(&mut self, answer: &ModelResponse) -> Vec<Event> {
         let mut events = self.close(answer.items.last());
         let usage = to_usage(answer.usage);
         events.push(StreamEvent::MessageDelta { delta: to_stop(&answer.stop), usage });
@@ -557,11 +557,11 @@ impl EventEncoder for MessagesEncoder {
         events.into_iter().map(encode).collect()
     }
 
-    fn fail(&mut self, error: &ApiError, _: &Answer) -> Vec<Event> {
+    fn fail(&mut self, error: &ApiError, _: &ModelResponse) -> Vec<Event> {
         vec![typed_event(&error.to_body(Protocol::Messages))]
     }
 
-    fn ping(&mut self, _: &Answer) -> Vec<Event> {
+    fn ping(&mut self, _: &ModelResponse) -> Vec<Event> {
         vec![encode(StreamEvent::Ping {})]
     }
 }

@@ -31,7 +31,7 @@ pub use field_lists::is_own_field;
 pub(crate) use fields::{Fields, JSON_VALUES_MAX, has_more_values, parse_bounded, parse_json};
 use hints::RequestHints;
 pub use media_urls::{MediaHost, check_media_urls};
-pub use output::{Answer, AnswerItem, OutputEvent, OutputReader, StopReason, Usage};
+pub use output::{ModelResponse, OutputEvent, OutputReader, ResponseItem, StopReason, Usage};
 
 /// The protocol of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -271,7 +271,7 @@ impl GenerateRequest {
 
     /// Returns the complete response body in the client's protocol. `engine_body` is the engine's JSON from which the
     /// `answer` was read. It is used only for the protocols whose clients receive the engine's JSON.
-    pub fn to_body(&self, answer: &Answer, engine_body: Value) -> Value {
+    pub fn to_body(&self, answer: &ModelResponse, engine_body: Value) -> Value {
         match self.protocol {
             Protocol::Responses => responses::to_body(answer, &self.reply, &self.conversation),
             Protocol::Messages => messages::to_body(answer),
@@ -314,23 +314,23 @@ pub struct ReplyOptions {
 /// contains all events so far.
 pub trait EventEncoder: Send + Sync {
     /// Returns the response's opening events.
-    fn start(&mut self, _answer: &Answer) -> Vec<Event> {
+    fn start(&mut self, _answer: &ModelResponse) -> Vec<Event> {
         Vec::new()
     }
     /// Returns the events for one output event of the model.
-    fn push(&mut self, _event: &OutputEvent, _answer: &Answer) -> Vec<Event> {
+    fn push(&mut self, _event: &OutputEvent, _answer: &ModelResponse) -> Vec<Event> {
         Vec::new()
     }
     /// Returns the event for an engine chunk, if the protocol's clients receive chunks.
-    fn pass_on(&mut self, _chunk: Value, _answer: &Answer) -> Option<Event> {
+    fn pass_on(&mut self, _chunk: Value, _answer: &ModelResponse) -> Option<Event> {
         None
     }
     /// Returns a complete response's closing events.
-    fn finish(&mut self, answer: &Answer) -> Vec<Event>;
+    fn finish(&mut self, answer: &ModelResponse) -> Vec<Event>;
     /// Returns the events that end the response with an error.
-    fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event>;
+    fn fail(&mut self, error: &ApiError, answer: &ModelResponse) -> Vec<Event>;
     /// Returns events that add nothing to the response, and reset the client's timeout. They may precede the start.
-    fn ping(&mut self, answer: &Answer) -> Vec<Event>;
+    fn ping(&mut self, answer: &ModelResponse) -> Vec<Event>;
 }
 
 /// An error that is returned to a client.
@@ -359,7 +359,7 @@ pub enum ErrorKind {
     /// The body is too large.
     TooLarge,
     /// The request asked for a larger response than the gateway forwards. Any engine would return such a response.
-    AnswerTooLarge,
+    ResponseTooLarge,
     /// The gateway's memory for requests is full. Retry later; another engine would not help.
     MemoryFull,
     /// The tenant has reached one of its limits.
@@ -407,7 +407,7 @@ impl ErrorKind {
     /// The field `type` of the error in Messages.
     const fn anthropic_type(self) -> &'static str {
         match self {
-            Self::InvalidRequest | Self::ContextFull | Self::AnswerTooLarge => "invalid_request_error",
+            Self::InvalidRequest | Self::ContextFull | Self::ResponseTooLarge => "invalid_request_error",
             Self::Unauthorized => "authentication_error",
             Self::Forbidden => "permission_error",
             Self::NotFound => "not_found_error",
@@ -445,7 +445,7 @@ impl ApiError {
         let message = format!(
             "the response has more than {limit}; ask for fewer choices, inputs, tokens or log probabilities"
         );
-        Self { message, kind: ErrorKind::AnswerTooLarge }
+        Self { message, kind: ErrorKind::ResponseTooLarge }
     }
 
     /// The error for a field that would change the response, and that the gateway cannot pass on.
@@ -461,7 +461,7 @@ impl ApiError {
     /// The status code of a response with this error.
     pub const fn status(&self) -> StatusCode {
         match self.kind {
-            ErrorKind::InvalidRequest | ErrorKind::ContextFull | ErrorKind::AnswerTooLarge => {
+            ErrorKind::InvalidRequest | ErrorKind::ContextFull | ErrorKind::ResponseTooLarge => {
                 StatusCode::BAD_REQUEST
             }
             ErrorKind::Unauthorized => StatusCode::UNAUTHORIZED,

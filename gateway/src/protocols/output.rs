@@ -63,7 +63,7 @@ impl Usage {
 
 /// A model's response, or the part that has arrived so far.
 #[derive(Debug, Clone, Default)]
-pub struct Answer {
+pub struct ModelResponse {
     /// The response id, in the protocol's format.
     pub id: String,
     /// The responding model's name.
@@ -71,7 +71,7 @@ pub struct Answer {
     /// When the response started, in seconds since 1970.
     pub created_s: u64,
     /// What the model generated: reasoning, text and tool calls.
-    pub items: Vec<AnswerItem>,
+    pub items: Vec<ResponseItem>,
     /// The engine's log probabilities of the generated tokens, if the client has requested them in Responses.
     pub logprobs: Vec<Value>,
     /// Why the model stopped.
@@ -82,7 +82,7 @@ pub struct Answer {
 
 /// One part of a response. Adjacent parts have different kinds, except tool calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AnswerItem {
+pub enum ResponseItem {
     /// Reasoning that precedes a text or a tool call.
     Reasoning(String),
     /// Text for the user.
@@ -91,17 +91,17 @@ pub enum AnswerItem {
     ToolCall(ToolCall),
 }
 
-impl From<&AnswerItem> for ItemContent {
-    fn from(item: &AnswerItem) -> Self {
+impl From<&ResponseItem> for ItemContent {
+    fn from(item: &ResponseItem) -> Self {
         match item {
-            AnswerItem::Reasoning(text) => Self::Reasoning(text.clone()),
-            AnswerItem::Text(text) => Self::Text(text.clone()),
-            AnswerItem::ToolCall(call) => Self::ToolCall(call.clone()),
+            ResponseItem::Reasoning(text) => Self::Reasoning(text.clone()),
+            ResponseItem::Text(text) => Self::Text(text.clone()),
+            ResponseItem::ToolCall(call) => Self::ToolCall(call.clone()),
         }
     }
 }
 
-impl Answer {
+impl ModelResponse {
     /// Returns a response without items, whose id starts with `prefix`. Clients repeat requests if ids are not unique.
     pub fn new(prefix: &str, model: &str) -> Self {
         Self { id: new_id(prefix), model: model.to_owned(), created_s: unix_seconds(), ..Self::default() }
@@ -111,12 +111,14 @@ impl Answer {
     /// a new item.
     pub fn push(&mut self, event: &OutputEvent) {
         match (event, self.items.last_mut()) {
-            (OutputEvent::Reasoning(more), Some(AnswerItem::Reasoning(text)))
-            | (OutputEvent::Text(more), Some(AnswerItem::Text(text))) => text.push_str(more),
-            (OutputEvent::Arguments(more), Some(AnswerItem::ToolCall(call))) => call.arguments.push_str(more),
-            (OutputEvent::Reasoning(text), _) => self.items.push(AnswerItem::Reasoning(text.clone())),
-            (OutputEvent::Text(text), _) => self.items.push(AnswerItem::Text(text.clone())),
-            (OutputEvent::ToolCall(call), _) => self.items.push(AnswerItem::ToolCall(call.clone())),
+            (OutputEvent::Reasoning(more), Some(ResponseItem::Reasoning(text)))
+            | (OutputEvent::Text(more), Some(ResponseItem::Text(text))) => text.push_str(more),
+            (OutputEvent::Arguments(more), Some(ResponseItem::ToolCall(call))) => {
+                call.arguments.push_str(more)
+            }
+            (OutputEvent::Reasoning(text), _) => self.items.push(ResponseItem::Reasoning(text.clone())),
+            (OutputEvent::Text(text), _) => self.items.push(ResponseItem::Text(text.clone())),
+            (OutputEvent::ToolCall(call), _) => self.items.push(ResponseItem::ToolCall(call.clone())),
             // Arguments always follow their call.
             (OutputEvent::Arguments(_), _) => {}
         }
@@ -125,7 +127,7 @@ impl Answer {
     /// The response's tool calls.
     pub fn calls(&self) -> impl Iterator<Item = &ToolCall> {
         self.items.iter().filter_map(|item| match item {
-            AnswerItem::ToolCall(call) => Some(call),
+            ResponseItem::ToolCall(call) => Some(call),
             _ => None,
         })
     }
@@ -137,9 +139,9 @@ impl Answer {
         let mut other_bytes = 0;
         for item in &self.items {
             match item {
-                AnswerItem::Reasoning(text) => reasoning_bytes += text.len(),
-                AnswerItem::Text(text) => other_bytes += text.len(),
-                AnswerItem::ToolCall(call) => other_bytes += call.arguments.len(),
+                ResponseItem::Reasoning(text) => reasoning_bytes += text.len(),
+                ResponseItem::Text(text) => other_bytes += text.len(),
+                ResponseItem::ToolCall(call) => other_bytes += call.arguments.len(),
             }
         }
         if reasoning_bytes == 0 {
@@ -157,7 +159,7 @@ impl Answer {
 pub struct OutputReader {
     /// Text that is appended to the id of the first call.
     id_suffix: String,
-    /// Whether [`Answer::logprobs`] is filled.
+    /// Whether [`ModelResponse::logprobs`] is filled.
     keeps_logprobs: bool,
     /// The tokens at the start of the prompt that the request caches. They count as written if the engine reports no count.
     retained_tokens: usize,
@@ -254,8 +256,12 @@ impl OutputReader {
     /// the final ids of new tool calls into the `chunk`.
     ///
     /// # Errors
-    /// [`ErrorKind::AnswerTooLarge`], or [`ErrorKind::EngineFailed`] if the response cannot be translated.
-    pub fn read(&mut self, chunk: &mut Value, answer: &mut Answer) -> Result<Vec<OutputEvent>, ApiError> {
+    /// [`ErrorKind::ResponseTooLarge`], or [`ErrorKind::EngineFailed`] if the response cannot be translated.
+    pub fn read(
+        &mut self,
+        chunk: &mut Value,
+        answer: &mut ModelResponse,
+    ) -> Result<Vec<OutputEvent>, ApiError> {
         let mut events = Vec::new();
         let Some(choice) = first_choice(chunk) else { return Ok(events) };
         let output_field = if choice.contains_key("message") { "message" } else { "delta" };
@@ -292,7 +298,7 @@ impl OutputReader {
     }
 
     /// Copies the token counts from a chunk or a body to the `answer`, which must have all events so far.
-    pub fn read_usage(&self, chunk: &Value, answer: &mut Answer) {
+    pub fn read_usage(&self, chunk: &Value, answer: &mut ModelResponse) {
         let usage = &chunk["usage"];
         let Some(prompt_tokens) = token_count(&usage["prompt_tokens"]) else { return };
         let details = &usage["prompt_tokens_details"];
@@ -338,7 +344,7 @@ impl OutputReader {
     }
 
     /// Appends a choice's `logprobs` to the response.
-    fn read_logprobs(&mut self, logprobs: &Value, answer: &mut Answer) {
+    fn read_logprobs(&mut self, logprobs: &Value, answer: &mut ModelResponse) {
         let Some(tokens) = logprobs["content"].as_array() else { return };
         for token in tokens.iter().filter(|token| token.is_object()) {
             self.answer_bytes += token.to_string().len();
@@ -488,7 +494,7 @@ mod tests {
             call(1, "", ":2"),
             json!({ "content": "End." }),
         ];
-        let (mut reader, mut answer) = (OutputReader::default(), Answer::default());
+        let (mut reader, mut answer) = (OutputReader::default(), ModelResponse::default());
         let choices = deltas.map(|delta| json!({ "delta": delta })).into_iter();
         for choice in choices.chain([json!({ "finish_reason": "stop" })]) {
             let events =
@@ -498,8 +504,8 @@ mod tests {
             }
         }
         let texts = answer.items.iter().map(|item| match item {
-            AnswerItem::ToolCall(call) => format!("{}{}", call.name, call.arguments),
-            AnswerItem::Text(text) | AnswerItem::Reasoning(text) => text.clone(),
+            ResponseItem::ToolCall(call) => format!("{}{}", call.name, call.arguments),
+            ResponseItem::Text(text) | ResponseItem::Reasoning(text) => text.clone(),
         });
         assert_eq!(texts.collect::<Vec<_>>(), ["a{\"x\":1}", "\n", "b{\"y\":2", "End."]);
         assert_eq!(answer.stop, StopReason::ToolCalls);

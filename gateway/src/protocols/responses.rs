@@ -13,9 +13,9 @@ use serde_json::{Map, Value, json};
 use super::chat::{free_text_of, parse_tool, read_tool_choice};
 use super::hints::RequestHints;
 use super::{
-    Answer, AnswerItem, ApiError, CONTEXT_FULL_CODE, ErrorKind, EventEncoder, Fields, GenerateRequest,
-    OutputEvent, Protocol, ReplyOptions, StopReason, Usage, is_media, parse_parts, to_u32, typed_event,
-    unix_seconds,
+    ApiError, CONTEXT_FULL_CODE, ErrorKind, EventEncoder, Fields, GenerateRequest, ModelResponse,
+    OutputEvent, Protocol, ReplyOptions, ResponseItem, StopReason, Usage, is_media, parse_parts, to_u32,
+    typed_event, unix_seconds,
 };
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
@@ -373,7 +373,7 @@ const REASONING_PREFIX: &str = "hearth.";
 
 /// Returns the JSON of a response that is in progress and has no output yet. It is built by hand, because the library's
 /// type `Response` would omit null fields, and change the parameters that are echoed from the request.
-fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
+fn empty_response(answer: &ModelResponse, reply: &ReplyOptions) -> Value {
     let mut response = json!({
         "id": answer.id, "object": "response", "created_at": answer.created_s, "completed_at": null,
         "status": api::Status::InProgress,
@@ -386,7 +386,7 @@ fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
 }
 
 /// Returns the complete response body.
-pub(super) fn to_body(answer: &Answer, reply: &ReplyOptions, tools: &Conversation) -> Value {
+pub(super) fn to_body(answer: &ModelResponse, reply: &ReplyOptions, tools: &Conversation) -> Value {
     let mut response = empty_response(answer, reply);
     response["output"] = (0..answer.items.len()).map(|index| item_to_json(answer, index, tools)).collect();
     response["completed_at"] = unix_seconds().into();
@@ -415,23 +415,23 @@ fn to_usage(usage: Usage) -> api::ResponseUsage {
 
 /// Returns the id for the output item at `index`. The id is derived from the response id, so that it is the same in all
 /// events. Its prefix shows the item's kind.
-fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
+fn item_id(answer: &ModelResponse, index: usize, tools: &Conversation) -> String {
     let prefix = match &answer.items[index] {
-        AnswerItem::Reasoning(_) => "rs",
-        AnswerItem::Text(_) => "msg",
-        AnswerItem::ToolCall(call) if tools.tool(&call.name).is_some_and(|tool| tool.takes_free_text) => {
+        ResponseItem::Reasoning(_) => "rs",
+        ResponseItem::Text(_) => "msg",
+        ResponseItem::ToolCall(call) if tools.tool(&call.name).is_some_and(|tool| tool.takes_free_text) => {
             "ctc"
         }
-        AnswerItem::ToolCall(_) => "fc",
+        ResponseItem::ToolCall(_) => "fc",
     };
     format!("{prefix}_{}{index}", answer.id.trim_start_matches("resp_"))
 }
 
 /// Returns the JSON for the output item at `index`, as a finished item. The first text item carries the log probabilities for
 /// all tokens so far.
-fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
+fn item_to_json(answer: &ModelResponse, index: usize, tools: &Conversation) -> Value {
     let mut item = json!(to_item(answer, index, tools));
-    let first_text_index = answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_)));
+    let first_text_index = answer.items.iter().position(|item| matches!(item, ResponseItem::Text(_)));
     if first_text_index == Some(index) {
         item["content"][0]["logprobs"] = answer.logprobs.clone().into();
     }
@@ -439,24 +439,24 @@ fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
 }
 
 /// Converts the response item at `index` to the library's type, as a finished item.
-fn to_item(answer: &Answer, index: usize, tools: &Conversation) -> OutputItem {
+fn to_item(answer: &ModelResponse, index: usize, tools: &Conversation) -> OutputItem {
     let id = item_id(answer, index, tools);
     let is_cut = answer.stop == StopReason::Length && index + 1 == answer.items.len();
     let status = if is_cut { OutputStatus::Incomplete } else { OutputStatus::Completed };
     match answer.items[index].clone() {
-        AnswerItem::Reasoning(text) => OutputItem::Reasoning(api::ReasoningItem {
+        ResponseItem::Reasoning(text) => OutputItem::Reasoning(api::ReasoningItem {
             id: Some(id),
             status: Some(status),
             summary: Vec::new(),
             encrypted_content: Some(format!("{REASONING_PREFIX}{}", BASE64.encode(&text))),
             content: Some(vec![api::ReasoningItemContent::ReasoningText(api::ReasoningTextContent { text })]),
         }),
-        AnswerItem::Text(text) => {
+        ResponseItem::Text(text) => {
             let content = vec![api::OutputMessageContent::OutputText(text_part(text))];
             let role = api::AssistantRole::Assistant;
             OutputItem::Message(api::OutputMessage { id, status, role, content, phase: None })
         }
-        AnswerItem::ToolCall(call) => {
+        ResponseItem::ToolCall(call) => {
             // The model sees the namespace as a part of the name, and the client expects two fields.
             let tool = tools.tool(&call.name);
             let name = tool.map_or(&call.name, |tool| &tool.name).clone();
@@ -535,7 +535,7 @@ impl ResponsesEncoder {
 
     /// Returns the events that start the next output item in the `answer`, and makes that item the open one. The events show
     /// the item without content, which follows in deltas.
-    fn open(&mut self, answer: &Answer) -> Vec<Value> {
+    fn open(&mut self, answer: &ModelResponse) -> Vec<Value> {
         let index = self.item_count;
         self.item_count += 1;
         let item_id = item_id(answer, index, &self.tools);
@@ -570,7 +570,7 @@ impl ResponsesEncoder {
     }
 
     /// Returns the events that close the open output item and repeat its complete content; none if no item has started.
-    fn close(&self, answer: &Answer) -> Vec<Value> {
+    fn close(&self, answer: &ModelResponse) -> Vec<Value> {
         let Some(index) = self.item_count.checked_sub(1) else { return Vec::new() };
         let item_id = item_id(answer, index, &self.tools);
         let output_index = to_u32(index);
@@ -581,13 +581,13 @@ impl ResponsesEncoder {
         // Text and reasoning come from the item in `answer`. A tool call comes from the converted item, because only that
         // shows whether the call has free text or JSON arguments.
         let mut events = match (answer.items[index].clone(), to_item(answer, index, &self.tools)) {
-            (AnswerItem::Text(text), _) => {
+            (ResponseItem::Text(text), _) => {
                 let mut done = event!(ResponseOutputTextDone, ResponseTextDoneEvent:
                     item_id, output_index, content_index: 0, text, logprobs: None);
                 done["logprobs"] = part["logprobs"].clone();
                 vec![done, part_done]
             }
-            (AnswerItem::Reasoning(text), _) => vec![
+            (ResponseItem::Reasoning(text), _) => vec![
                 event!(ResponseReasoningTextDone, ResponseReasoningTextDoneEvent:
                     item_id, output_index, content_index: 0, text),
                 part_done,
@@ -647,7 +647,7 @@ fn response_event(name: &str, response: &Value) -> Value {
 }
 
 impl EventEncoder for ResponsesEncoder {
-    fn start(&mut self, answer: &Answer) -> Vec<Event> {
+    fn start(&mut self, answer: &ModelResponse) -> Vec<Event> {
         let response = empty_response(answer, &self.reply);
         let mut events = Vec::new();
         // A ping may have started the response.
@@ -658,7 +658,7 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(events)
     }
 
-    fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
+    fn push(&mut self, event: &OutputEvent, answer: &ModelResponse) -> Vec<Event> {
         let mut events = Vec::new();
         // The event belongs to the last item, which may start with it.
         if answer.items.len() > self.item_count {
@@ -675,7 +675,7 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(events)
     }
 
-    fn finish(&mut self, answer: &Answer) -> Vec<Event> {
+    fn finish(&mut self, answer: &ModelResponse) -> Vec<Event> {
         let mut events = self.close(answer);
         let response = to_body(answer, &self.reply, &self.tools);
         // The last event is named after the status: `completed` or `incomplete`.
@@ -684,10 +684,10 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(events)
     }
 
-    fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event> {
+    fn fail(&mut self, error: &ApiError, answer: &ModelResponse) -> Vec<Event> {
         // Codex repeats a request after a server error, but not after the code `invalid_prompt`.
         let code = match error.kind {
-            ErrorKind::InvalidRequest | ErrorKind::AnswerTooLarge | ErrorKind::AttemptsExhausted => {
+            ErrorKind::InvalidRequest | ErrorKind::ResponseTooLarge | ErrorKind::AttemptsExhausted => {
                 "invalid_prompt"
             }
             ErrorKind::ContextFull => CONTEXT_FULL_CODE,
@@ -701,12 +701,12 @@ impl EventEncoder for ResponsesEncoder {
 
     /// Returns events that keep the stream alive without changing the output. Before the first output, they repeat the
     /// response state, and later they are an empty delta. A comment line would not reset Codex's timeout.
-    fn ping(&mut self, answer: &Answer) -> Vec<Event> {
+    fn ping(&mut self, answer: &ModelResponse) -> Vec<Event> {
         let empty_event = match answer.items.last() {
             None => return self.start(answer),
-            Some(AnswerItem::Reasoning(_)) => OutputEvent::Reasoning(String::new()),
-            Some(AnswerItem::Text(_)) => OutputEvent::Text(String::new()),
-            Some(AnswerItem::ToolCall(_)) => OutputEvent::Arguments(String::new()),
+            Some(ResponseItem::Reasoning(_)) => OutputEvent::Reasoning(String::new()),
+            Some(ResponseItem::Text(_)) => OutputEvent::Text(String::new()),
+            Some(ResponseItem::ToolCall(_)) => OutputEvent::Arguments(String::new()),
         };
         if let Some(delta) = self.delta(&empty_event) {
             return self.encode(vec![delta]);

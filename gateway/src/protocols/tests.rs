@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::conversation::ItemContent;
 use super::hints::MarkerPosition;
-use super::{Answer, ApiError, ErrorKind, GenerateRequest, OutputReader, Protocol, Usage};
+use super::{ApiError, ErrorKind, GenerateRequest, ModelResponse, OutputReader, Protocol, Usage};
 
 /// The chunks of an answer with reasoning, text, and calls of two tools, of which the second one takes free text.
 fn output() -> Vec<Value> {
@@ -43,7 +43,8 @@ async fn encode(protocol: Protocol, mut fields: Value, failure: Option<&ApiError
         json!([{ "role": "user", "content": "x" }]);
     let mut encoder = parse(protocol, fields).expect("a valid request").encoder();
     let usage = Usage { prompt_tokens: 10, cached_tokens: 4, written_tokens: 5, ..Usage::default() };
-    let (mut answer, mut reader) = (Answer { usage, ..Answer::new("resp_", "m") }, OutputReader::default());
+    let (mut answer, mut reader) =
+        (ModelResponse { usage, ..ModelResponse::new("resp_", "m") }, OutputReader::default());
     let mut events = encoder.start(&answer);
     for mut chunk in output().into_iter().take(if failure.is_some() { 4 } else { usize::MAX }) {
         for event in reader.read(&mut chunk, &mut answer).expect("a short answer") {

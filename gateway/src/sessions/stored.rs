@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::memory::{CachedPrompt, PromptCache, Provenance, SharedErasureRules};
 use crate::protocols::conversation::{Item, ItemContent, Part};
-use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, StopReason};
+use crate::protocols::{ApiError, ErrorKind, GenerateRequest, ModelResponse, ResponseItem, StopReason};
 
 /// Maximum memory for the items that one request references.
 const REFERRED_BYTES_MAX: usize = 64 << 20;
@@ -107,7 +107,7 @@ impl StoredResponses {
 
     /// Stores a complete response, so that later requests can read it, refer to its output items, or continue it. The stored
     /// conversation has the `request` input and the output, but neither the `instructions` field nor the tools.
-    pub fn store(&self, answer: &Answer, request: &GenerateRequest, provenance: &Provenance) {
+    pub fn store(&self, answer: &ModelResponse, request: &GenerateRequest, provenance: &Provenance) {
         // Only Responses API responses are stored. Their body does not use the engine's JSON, so null stands for it.
         let body = request.to_body(answer, Value::Null);
         for (id, item) in output_items(&body) {
@@ -116,7 +116,7 @@ impl StoredResponses {
 
         // A call that the limit has cut off gets no result, and would make every continuation invalid.
         let generated = match answer.items.as_slice() {
-            [complete @ .., AnswerItem::ToolCall(_)] if answer.stop == StopReason::Length => complete,
+            [complete @ .., ResponseItem::ToolCall(_)] if answer.stop == StopReason::Length => complete,
             all => all,
         };
         // An item without the index of a message is the field `instructions`, which is not stored.

@@ -35,7 +35,7 @@ async fn clients_leave_a_node_that_cannot_write_its_metadata_and_return() {
 
     node.set_limit(Resource::Fsize, None).expect("the node runs");
     wait_puts_local(true).await;
-    wait_until("lookups go to the own node again", async || {
+    wait_until("lookups go to the local node again", async || {
         engine.lookup(&chain(1, 16), None).await.source().is_some_and(|source| source.node == id)
     })
     .await;

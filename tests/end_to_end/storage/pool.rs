@@ -96,7 +96,7 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         let cluster = start(&capacities).await;
         let client = cluster.client(0).await.expect("the node answers");
         put_chains(&client, 0..20, ack).await;
-        assert_eq!(status(&cluster, 0).await.0.puts, 80, "puts stay on the own node while it has space");
+        assert_eq!(status(&cluster, 0).await.0.puts, 80, "puts stay on the local node while it has space");
         let early_lookup = client.locate(&chain(0, BLOCKS), None).await;
         put_chains(&client, 20..80, ack).await;
         wait_until("all 320 blocks are stored", async || count_stored(&client, 0..80).await == 320).await;
@@ -323,7 +323,7 @@ async fn voters_receive_no_blocks_and_readers_get_copies_of_popular_ones() {
         reader.lookup(&popular, None).await;
     }
     assert_eq!(status(&cluster, other).await.0.puts, 0, "lookups alone do not make blocks popular");
-    wait_until("the reader's own node serves all blocks", async || {
+    wait_until("the reader's local node serves all blocks", async || {
         let results = reader.get_chain(&popular, MIB, GetOptions::default()).await;
         let node_of = |result: &GetResult| if let GetResult::Hit(hit) = result { hit.node.0 } else { 0 };
         results.iter().map(node_of).collect::<BTreeSet<_>>() == BTreeSet::from([ids[other - 1]])

@@ -81,7 +81,7 @@ async fn writers_on_three_nodes_leave_the_first_version_and_send_no_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_durable_put_of_other_bytes_makes_the_first_version_durable() {
-    // With one node the writer's own node has the block, and with three another node has it.
+    // With one node the writer's local node has the block, and with three another node has it.
     for count in [1, 3] {
         let chain = chain(2, 1);
         let first = PutBlock { retention: MEMORY_ONLY, ..version(1) };

@@ -81,7 +81,7 @@ struct MachineState {
     node_name: String,
     /// The value of `--remove-down-after-s` at the next start, in milliseconds.
     remove_down_after_ms: u64,
-    identity: FolderIdentity,
+    identity: DataDirIdentity,
     /// An older copy of the data directory.
     backup: Option<Backup>,
     /// Number of data directories that the machine has had.
@@ -100,7 +100,7 @@ struct MachineState {
 
 /// The content of `identity.json`.
 #[derive(Clone, Debug)]
-struct FolderIdentity {
+struct DataDirIdentity {
     node_uuid: [u8; 16],
     /// `None` until the node has joined or formed a cluster.
     member: Option<Membership>,
@@ -129,7 +129,7 @@ pub(crate) struct Boot {
 /// A copy of a data directory.
 #[derive(Debug)]
 struct Backup {
-    identity: FolderIdentity,
+    identity: DataDirIdentity,
     disk: SimDisk,
     dir: PathBuf,
 }
@@ -141,7 +141,7 @@ impl Machine {
         let state = MachineState {
             seeds: plan.seeds.clone(),
             node_name: name.clone(),
-            identity: FolderIdentity::new(index, plan.uuid_rank, 0),
+            identity: DataDirIdentity::new(index, plan.uuid_rank, 0),
             remove_down_after_ms: u64::MAX,
             backup: None,
             folder_count: 0,
@@ -303,7 +303,7 @@ impl Machine {
 
         replace_dir(&backup.dir, &self.dir);
         self.disk.replace(&backup.disk);
-        state.identity = FolderIdentity { is_restored: true, ..backup.identity };
+        state.identity = DataDirIdentity { is_restored: true, ..backup.identity };
         state.folder_count += 1;
         true
     }
@@ -325,7 +325,7 @@ impl Machine {
     pub(crate) fn leave_cluster(&self) {
         let mut state = self.state.lock();
         state.folder_count += 1;
-        state.identity = FolderIdentity::new(self.index, self.plan.uuid_rank, state.folder_count);
+        state.identity = DataDirIdentity::new(self.index, self.plan.uuid_rank, state.folder_count);
         // The flag requests a new identity, which the node now has.
         state.has_left = false;
         self.disk.replace(&SimDisk::new());
@@ -525,7 +525,7 @@ impl Machine {
     }
 }
 
-impl FolderIdentity {
+impl DataDirIdentity {
     /// Returns the identity in an empty data directory. Its uuid is different for each machine and each of its data
     /// directories, and sorts by `uuid_rank`.
     fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {

@@ -154,14 +154,14 @@ impl NodeCall<'_> {
 
         if health == CallOutcome::Timeout && connection.has_deferred_put(started) {
             // The node responds and only its disk is slow, so gets must not avoid it.
-            health = CallOutcome::Answered;
+            health = CallOutcome::Responded;
         }
         if uses_rdma && connection.is_closed() {
             // The connection may have closed after it delivered some acknowledgements.
             health = CallOutcome::Disconnected;
         }
         self.peer.record_call(connection.endpoint(), health, started, first_answer_deadline);
-        outcome.has_lost_rdma = uses_rdma && health != CallOutcome::Answered;
+        outcome.has_lost_rdma = uses_rdma && health != CallOutcome::Responded;
         outcome
     }
 

@@ -137,7 +137,7 @@ impl DataPeer {
         until: Instant,
     ) {
         match (outcome, endpoint) {
-            (CallOutcome::Answered, _) => self.health.record_success(),
+            (CallOutcome::Responded, _) => self.health.record_success(),
             (CallOutcome::Timeout, _) if !had_time_to_answer(started, until) => {}
             (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(route)) => {
                 self.rails.lock().record_failure(route, Instant::now());
@@ -471,7 +471,7 @@ mod tests {
         assert!(peer.admits(started), "a short timeout must not pause the node for other callers");
         peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Disconnected, started, started);
         assert!(!peer.admits(started), "a closed connection counts at once");
-        peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Answered, started, started);
+        peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Responded, started, started);
         assert!(peer.admits(started));
         peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Timeout, started, started + floor);
         assert!(!peer.admits(started));

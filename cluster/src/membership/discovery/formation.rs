@@ -65,7 +65,7 @@ pub(super) enum Decision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
     /// No seed responds.
-    NoAnswer(Vec<SeedFailure>),
+    NoResponse(Vec<SeedFailure>),
     /// The only node behind the seeds is this one.
     OnlyItself,
     /// The seeds belong to no cluster, and this node only joins one.
@@ -126,7 +126,7 @@ pub enum WaitReason {
 impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoAnswer(failures) => {
+            Self::NoResponse(failures) => {
                 write!(f, "no seed responds; check --join and that hearthd runs there")?;
                 write_failures(f, failures)
             }
@@ -210,7 +210,7 @@ impl SeedView {
     /// The reason to wait if no seed responds, or if the nodes' settings allow no formation.
     fn find_partners(&self) -> Result<Vec<&FreshNode>, WaitReason> {
         if self.fresh.is_empty() {
-            return Err(WaitReason::NoAnswer(self.failures.clone()));
+            return Err(WaitReason::NoResponse(self.failures.clone()));
         }
 
         // A node may have responded at several addresses.
@@ -351,7 +351,7 @@ mod tests {
             "half of the seeds are silent"
         );
         assert_eq!(decide(1, 3, &trio, 2), Decision::Form);
-        assert!(matches!(waits(decide(1, 3, &[], 3)), WaitReason::NoAnswer(_)));
+        assert!(matches!(waits(decide(1, 3, &[], 3)), WaitReason::NoResponse(_)));
     }
 
     #[test]

@@ -100,7 +100,7 @@ pub(super) struct StoredSnapshot {
 
 /// The snapshot files of one group.
 #[derive(Debug)]
-pub(super) struct SnapshotFolder {
+pub(super) struct SnapshotDir {
     dir: PathBuf,
     group: GroupId,
     current: Mutex<Option<StoredSnapshot>>,
@@ -108,7 +108,7 @@ pub(super) struct SnapshotFolder {
     pub(super) exclusive: Mutex<()>,
 }
 
-impl SnapshotFolder {
+impl SnapshotDir {
     /// Finds the newest snapshot of the group. Deletes the group's older snapshots and unfinished files, which a crash
     /// has left behind.
     pub(super) fn open(database: &Database, group: GroupId) -> io::Result<Self> {

@@ -27,7 +27,7 @@ pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
 use super::replicated_state::ReplicatedState;
 use super::snapshot::{
-    SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredSnapshot,
+    SnapshotDir, SnapshotFile, SnapshotRate, SnapshotReader, SnapshotWriter, StoredSnapshot,
 };
 use super::types::{Entry, LogId, Proposal, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode};
 #[cfg(feature = "sim")]
@@ -48,7 +48,7 @@ const ENTRY_BYTES: u64 = 128;
 pub(crate) struct StateMachine {
     group: GroupId,
     replicated: Arc<RwLock<ReplicatedState>>,
-    snapshots: Arc<SnapshotFolder>,
+    snapshots: Arc<SnapshotDir>,
     /// Log bytes that were applied since the last snapshot started.
     unsnapshotted_bytes: Arc<AtomicU64>,
     /// The replicated time, for readers that must not wait for the lock of the state.
@@ -64,7 +64,7 @@ pub(crate) struct StateMachine {
 /// Reports when a snapshot of the group is due.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotTrigger {
-    snapshots: Arc<SnapshotFolder>,
+    snapshots: Arc<SnapshotDir>,
     unsnapshotted_bytes: Arc<AtomicU64>,
 }
 
@@ -87,7 +87,7 @@ impl StateMachine {
     /// # Errors
     /// `InvalidData` if the snapshot is damaged, otherwise the error of the disk.
     pub(crate) fn open(group: GroupId, database: &Database) -> io::Result<Self> {
-        let snapshots = Arc::new(SnapshotFolder::open(database, group)?);
+        let snapshots = Arc::new(SnapshotDir::open(database, group)?);
         let replicated = load_last(group, &snapshots)?;
         let time_ms = Arc::new(AtomicU64::new(replicated.state.time_ms()));
         let replicated = Arc::new(RwLock::new(replicated));
@@ -163,7 +163,7 @@ impl StateMachine {
     }
 
     /// The directory for snapshots, including those that are being received.
-    pub(super) fn snapshots(&self) -> Arc<SnapshotFolder> {
+    pub(super) fn snapshots(&self) -> Arc<SnapshotDir> {
         self.snapshots.clone()
     }
 
@@ -320,7 +320,7 @@ impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
 struct SnapshotJob {
     group: GroupId,
     replicated: Arc<RwLock<ReplicatedState>>,
-    snapshots: Arc<SnapshotFolder>,
+    snapshots: Arc<SnapshotDir>,
     /// Log bytes that were applied since the job started.
     applied_bytes: Arc<AtomicU64>,
     meta: SnapshotMeta,
@@ -411,7 +411,7 @@ impl Drop for SnapshotJob {
 }
 
 /// Loads the last snapshot, or returns an empty state if there is none.
-fn load_last(group: GroupId, snapshots: &SnapshotFolder) -> io::Result<ReplicatedState> {
+fn load_last(group: GroupId, snapshots: &SnapshotDir) -> io::Result<ReplicatedState> {
     match snapshots.current() {
         Some(snapshot) => load(group, &snapshot.meta, &snapshot.file),
         None => Ok(ReplicatedState::new(group)),
@@ -421,7 +421,7 @@ fn load_last(group: GroupId, snapshots: &SnapshotFolder) -> io::Result<Replicate
 /// Makes a received file the current snapshot, and returns the state in it. Deletes the file if it cannot be loaded.
 fn adopt_received(
     group: GroupId,
-    snapshots: &SnapshotFolder,
+    snapshots: &SnapshotDir,
     meta: &SnapshotMeta,
     received: &SnapshotFile,
 ) -> io::Result<ReplicatedState> {

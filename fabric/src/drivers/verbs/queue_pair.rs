@@ -29,7 +29,7 @@ const PEER_ACCESS: u32 = access_flags::IBV_ACCESS_REMOTE_READ.0 | access_flags::
 pub(crate) enum WorkError {
     /// The peer does not respond.
     #[error("the peer does not respond")]
-    NoAnswer,
+    NoResponse,
     /// The peer does not permit access to that memory.
     #[error("the peer does not allow access to its memory")]
     NoAccess,
@@ -566,7 +566,7 @@ fn completion_result(completion: &sys::ibv_wc) -> Result<u32, WorkError> {
         }
         wc_status::IBV_WC_SUCCESS => Ok(0),
         wc_status::IBV_WC_WR_FLUSH_ERR => Err(WorkError::Flushed),
-        wc_status::IBV_WC_RETRY_EXC_ERR | wc_status::IBV_WC_RNR_RETRY_EXC_ERR => Err(WorkError::NoAnswer),
+        wc_status::IBV_WC_RETRY_EXC_ERR | wc_status::IBV_WC_RNR_RETRY_EXC_ERR => Err(WorkError::NoResponse),
         wc_status::IBV_WC_REM_ACCESS_ERR => Err(WorkError::NoAccess),
         status => Err(WorkError::Other(status)),
     }

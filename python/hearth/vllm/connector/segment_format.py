@@ -86,7 +86,7 @@ class SegmentFormat:
 
     @property
     def part_count(self) -> int:
-        """Number of parts per key."""
+        """Largest number of parts under one key, whether it names a segment or a snapshot."""
         return max(self.snapshot_parts, self.segment_parts)
 
     def client_for(

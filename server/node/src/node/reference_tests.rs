@@ -26,7 +26,7 @@ const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
     (
         ErrorKind::FixRequest,
         "fix the request",
-        "Correct the request, or the state that the message names. Repeating it at once does not help.",
+        "Correct the request, or the state that the message names. Repeating it immediately does not help.",
     ),
     (
         ErrorKind::Stop,

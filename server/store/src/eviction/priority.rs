@@ -1,4 +1,4 @@
-//! The priority order for eviction.
+//! Priority levels. `queues.rs` orders the blocks by them.
 
 use hearth_proto::Priority;
 

@@ -61,7 +61,8 @@ impl TierModel {
         self.entries.borrow().get(block as usize).is_some_and(Option::is_some)
     }
 
-    /// Inserts a block that is not in the tier, and evicts another one if the tier is full.
+    /// Inserts an absent block in the default namespace, and evicts another one if the tier is full. `depth` is the block's
+    /// position in its chain.
     ///
     /// *Units*: `now_us` counts from the tier's creation and never decreases.
     pub fn insert(&mut self, block: u32, depth: u32, retention: Retention, now_us: u64) {

@@ -79,7 +79,7 @@ proptest! {
         let accepting_count = storage_nodes.iter().filter(|node| node.accepts_blocks).count();
         prop_assert_eq!(chosen.len(), replicas.min(accepting_count));
         if accepts_blocks(&NodeId(writer)) {
-            prop_assert_eq!(chosen[0], NodeId(writer), "the writer's own node is first");
+            prop_assert_eq!(chosen[0], NodeId(writer), "the writer's local node is first");
         }
     }
 

@@ -1,14 +1,14 @@
 //! Drain of a node before its removal: refusal of new blocks, check for unreported blocks, and progress.
 //!
-//! The blocks themselves are copied by [`hearth_pool`], like all others.
+//! [`hearth_pool`] copies the blocks like any missing replicas, in `copies/repair/`.
 
 mod admission;
-mod handoff;
 mod progress;
+mod unreported;
 
 pub use self::admission::{AdmittedPut, PutAdmission};
-pub use self::handoff::{HandoffCheck, HandoffError};
 pub use self::progress::{ProgressError, ProgressTracker};
+pub use self::unreported::{HandoffCheck, HandoffError};
 
 /// Number and size of blocks.
 #[derive(Clone, Copy, Debug, Default)]

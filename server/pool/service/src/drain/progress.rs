@@ -10,7 +10,7 @@ use hearth_service_common::ProgressRate;
 use rustc_hash::FxHashMap;
 
 use super::BlockTotals;
-use super::handoff::HandoffCheck;
+use super::unreported::HandoffCheck;
 use crate::ReplicationCounters;
 
 /// Time for which a result is reused, because each one requires a scan of the directory.

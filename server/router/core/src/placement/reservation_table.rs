@@ -123,8 +123,9 @@ impl ReservationTable {
         outcome
     }
 
-    /// Replaces the guesses about a worker's prefills with its report that `prefill_count` of them are waiting or running. An
-    /// engine serves requests in arrival order, so these are the latest requests.
+    /// Corrects the reservations whose prefill completion was only guessed, after the worker has reported `prefill_count`
+    /// unfinished prefills. Prefills that the other reservations do not explain belong to the newest guessed requests, because
+    /// an engine serves requests in arrival order. The remaining guessed prefills count as finished.
     pub fn correct_guesses(&mut self, worker: WorkerId, prefill_count: u64) {
         if self.guessed.is_empty() {
             return;

@@ -78,9 +78,11 @@ impl SessionTurn {
 }
 
 impl Sessions {
-    /// Returns the conversation of a session that a prompt continues, or else a new one.
+    /// Returns the conversation in `session` that `prompt` continues. Prefers the one that matches `stated`, then the one with
+    /// the most repeated tokens, then the latest. Without a match, the result has an unused id, or else the oldest one.
     ///
-    /// A `stated` turn replaces the remembered ones. Its caller has matched the prompts, so any repeated part suffices.
+    /// `stated` is the previous turn according to the request's sender. The sender has already matched the prompts, so it
+    /// overrides the remembered turn even if `prompt` repeats only a small part.
     pub(super) fn find_conversation(
         &self,
         session: u64,

@@ -252,6 +252,7 @@ impl Device for Drive {
         self.transfers.lock().activity.errors += 1;
     }
 
+    /// Stops the I/O device. A drive whose slab is unavailable has no running device.
     fn stop(&self) {
         if let Ok(slab) = self.slab() {
             slab.device.stop();

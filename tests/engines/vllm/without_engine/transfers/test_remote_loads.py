@@ -192,7 +192,7 @@ def measure_load(hosts: TwoHosts, ranks: list[Rank], prompt: Prompt, *, is_share
 
 @needs_root
 def test_a_byte_enters_a_host_once(start_hosts):
-    """`-s` shows the figures. Both tiers of the own node are full."""
+    """`-s` shows the figures. Both tiers of the local node are full."""
     hosts, ranks = start_hosts(RANKS, host_capacity="384MiB", nvme_capacity="384MiB")
     for _ in range(5):
         store(hosts.own)
@@ -200,7 +200,7 @@ def test_a_byte_enters_a_host_once(start_hosts):
     shared_ratio, shared_seconds = measure_load(hosts, ranks, hosts.prompt, is_shared=True)
     direct_ratio, _ = measure_load(hosts, ranks, hosts.store_on_source(4), is_shared=False)
 
-    print(f"bytes: one rank {single_ratio:.2f}, all ranks {shared_ratio:.2f}, without the own node {direct_ratio:.2f}")
+    print(f"bytes: one rank {single_ratio:.2f}, all ranks {shared_ratio:.2f}, without the local node {direct_ratio:.2f}")
     print(f"seconds: one rank {single_seconds:.2f}, all ranks {shared_seconds:.2f}")
     assert shared_ratio <= 1.1
     assert direct_ratio >= RANKS / 2, "the control pulls the bytes for each rank"
@@ -308,7 +308,7 @@ def test_running_loads_complete_while_any_directory_node_is_paused(tmp_path: Pat
         receive(*arguments)
 
     for number in range(20):
-        # Copies of a popular prompt would reach the own node.
+        # Copies of a popular prompt would reach the local node.
         if number % 3 == 0:
             prompt = store(nodes[4])
         wait_until_listed(prompt, [rank])

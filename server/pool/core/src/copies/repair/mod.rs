@@ -8,8 +8,8 @@
 //! displaces only less valuable blocks, as in a single cache.
 
 mod backlog;
-mod copy;
-mod drain;
+mod missing_replicas;
+mod release_drained;
 mod search;
 mod stabilization;
 
@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use self::backlog::{RepairBacklog, RepairCause, RepairOrder, RepairTask};
-use self::copy::RepairOutcome;
+use self::missing_replicas::RepairOutcome;
 use self::stabilization::StabilizationPeriod;
 use crate::context::{NodeContext, ReplicationPlan};
 use crate::host::Host;

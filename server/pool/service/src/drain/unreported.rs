@@ -42,7 +42,7 @@ pub enum HandoffError {
     Busy,
     /// The call to the other node failed for this reason.
     #[error("the node does not respond: {0}")]
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 impl HandoffCheck {
@@ -62,7 +62,7 @@ impl HandoffCheck {
 
         let time_left = deadline.saturating_duration_since(Instant::now());
         let Some(channel) = open_channel(&self.cluster, &node.control_address, time_left) else {
-            return Err(HandoffError::NoAnswer("its address is invalid".into()));
+            return Err(HandoffError::NoResponse("its address is invalid".into()));
         };
         let mut client = OperateClient::new(channel);
         let mut request = Request::new(v1::CountUnreportedBlocksRequest { node_id: node.node_id });
@@ -74,8 +74,8 @@ impl HandoffCheck {
                 let v1::CountUnreportedBlocksResponse { blocks, bytes } = answer.into_inner();
                 Ok(BlockTotals { blocks, bytes })
             }
-            Ok(Err(status)) => Err(HandoffError::NoAnswer(status.message().into())),
-            Err(_) => Err(HandoffError::NoAnswer("the deadline has passed".into())),
+            Ok(Err(status)) => Err(HandoffError::NoResponse(status.message().into())),
+            Err(_) => Err(HandoffError::NoResponse("the deadline has passed".into())),
         }
     }
 
