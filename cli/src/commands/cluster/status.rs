@@ -162,14 +162,21 @@ fn cause_cells(name: &str, counts: &TokenCounts) -> Vec<String> {
 
 fn model_cells(name: &str, counts: &TokenCounts) -> Vec<String> {
     let Some(tokens) = counts.0 else { return vec![name.to_owned(), "unknown".into()] };
-    let saved_time = counts.saved_ms().map(Duration::from_millis);
+    let hit_rate = match counts.hit_rate() {
+        Some(rate) => percent(rate),
+        None => "-".into(),
+    };
+    let saved_time = match counts.saved_ms() {
+        Some(saved_ms) => duration::format(Duration::from_millis(saved_ms)),
+        None => "not measured".into(),
+    };
     vec![
         name.to_owned(),
-        counts.hit_rate().map_or_else(|| "-".into(), percent),
+        hit_rate,
         format_token_share(tokens.engine, tokens.total()),
         format_token_share(tokens.hearth, tokens.total()),
         format_token_share(tokens.computed, tokens.total()),
-        saved_time.map_or_else(|| "not measured".into(), duration::format),
+        saved_time,
     ]
 }
 
