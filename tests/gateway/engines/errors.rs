@@ -28,8 +28,12 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
             2,
             "without any text",
         ),
+        // The gateway relays these events. With empty lines, it reaches its limit before the client's buffer stays full.
         (
-            || endless("data: {\"choices\":[{}]}\n\n".repeat(1_000)).into_response(),
+            || {
+                endless(format!("data: {{\"choices\":[{{}}]}}{}", "\n".repeat(32)).repeat(1_000))
+                    .into_response()
+            },
             200,
             1,
             "without any text",
