@@ -114,7 +114,7 @@ impl ModelResponse {
             (OutputEvent::Reasoning(more), Some(ResponseItem::Reasoning(text)))
             | (OutputEvent::Text(more), Some(ResponseItem::Text(text))) => text.push_str(more),
             (OutputEvent::Arguments(more), Some(ResponseItem::ToolCall(call))) => {
-                call.arguments.push_str(more)
+                call.arguments.push_str(more);
             }
             (OutputEvent::Reasoning(text), _) => self.items.push(ResponseItem::Reasoning(text.clone())),
             (OutputEvent::Text(text), _) => self.items.push(ResponseItem::Text(text.clone())),
