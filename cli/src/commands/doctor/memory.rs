@@ -189,6 +189,6 @@ mod tests {
             assert_only(facts.findings(&test_config("--host-capacity 4GiB")), level, text);
         }
         let with_nics = test_config("--host-capacity 4GiB --rdma-listen 10.0.0.1:7403,10.1.0.1:7403");
-        assert_only(facts(8, 8, 0, "deny", new).findings(&with_nics), Level::Warning, "NICs need 32.0 MiB");
+        assert_only(facts(8, 8, 0, "deny", new).findings(&with_nics), Level::Warning, "tables need 32.0 MiB");
     }
 }
