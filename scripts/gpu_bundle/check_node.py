@@ -118,6 +118,7 @@ def check_drives(node: Node, options: argparse.Namespace) -> bool:
 
 
 def check_arena(node: Node) -> bool:
+    """Checks the share of the arena in transparent huge pages. An arena with large or reserved pages needs none."""
     share = huge_page_share(node.pid, "hearth-arena")
     if share is None:
         return report("arena", "its pages are large or reserved", has_passed=True)

@@ -249,8 +249,8 @@ impl LocalGroups {
         }
     }
 
-    /// Saves the control state in the metadata directory, so that a storage node still knows its cluster after a restart. A
-    /// failed write is logged.
+    /// Saves the control state that was relayed to this storage node, so that it still knows its cluster after a restart.
+    /// Does not wait or write while groups start or stop, or while the metadata directory is closed. A failed write is logged.
     pub(crate) async fn save_relayed_control(&self) -> SaveOutcome {
         let storage = match self.storage.try_lock() {
             Ok(storage) => storage.clone(),

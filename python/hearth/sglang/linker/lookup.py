@@ -78,10 +78,11 @@ class LookupFuture:
         return self._is_done
 
     def result(self) -> list[int]:
-        """Returns every page count that this rank can load now. SGLang allocates the pages directly after this call.
+        """Returns the prefix lengths in pages that this rank can load now, one for each end of a stored segment.
 
-        Counts that would leave too little of the pool to running requests are left out. The list is empty if the lookup has
-        waited for another request's load, whose pages this request finds in SGLang's prefix cache.
+        SGLang allocates the pages directly after this call, so lengths that would leave too little of the pool to running
+        requests are left out. The list is empty if the lookup has waited for another request's load, whose pages this
+        request finds in SGLang's prefix cache.
         """
         if self._leader is not None:
             # This holds even if that load has failed, so that the request does not wait for a second deadline.

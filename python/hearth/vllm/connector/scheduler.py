@@ -324,7 +324,14 @@ class Scheduler:
                 self._requests[name].load.finish_load(now, has_failed=name in failed_requests)
 
     def _take_report(self, report: WorkerReport) -> None:
-        """Processes all workers' combined report: their layouts, load durations, and skipped segments."""
+        """Applies the workers' combined report after a step.
+
+        Starts sharing once all workers have registered, records load durations, and queues again the segments that did not
+        fit into staging memory.
+
+        Raises:
+            UnsupportedError: A worker has failed.
+        """
         if report.has_failed:
             raise UnsupportedError("Hearth's connector has failed in one of its workers", "see the other finding of this engine")
         self._free_blocks = report.free_blocks

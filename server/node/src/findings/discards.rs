@@ -19,6 +19,7 @@ pub(crate) struct Discards {
 }
 
 impl Discards {
+    /// Collects the losses from the store's recovery report. An index that was set aside is already in `damaged_indexes`.
     pub(crate) fn new(report: &RecoveryReport) -> Self {
         let slabs = report.slabs_set_aside.iter();
         let mut losses: Vec<_> =

@@ -31,7 +31,7 @@ struct PoolState {
 /// The attempts to open extra TCP connections.
 #[derive(Default)]
 struct PoolGrowth {
-    attempt_count: usize,
+    connecting_count: usize,
     /// The start of the oldest attempt since there was none.
     started_at: Option<Instant>,
     /// No attempt starts before this time, so that calls do not keep connecting to a node at its connection limit.
@@ -61,7 +61,7 @@ impl SharedPool {
     ) where
         F: Future<Output = Option<Connection>> + Send + 'static,
     {
-        if !lease.is_busy || *lease.endpoint() != TransportEndpoint::Tcp || !self.start_attempt() {
+        if !lease.is_busy || *lease.endpoint() != TransportEndpoint::Tcp || !self.try_reserve_connection() {
             return;
         }
         let state = Arc::clone(&self.state);
@@ -103,17 +103,18 @@ impl SharedPool {
         self.spawn(async move { state.close_when_idle(pooled, idle_timeout).await });
     }
 
-    /// Returns whether the pool should grow now. If so, counts the attempt.
-    fn start_attempt(&self) -> bool {
+    /// Returns whether to open another TCP connection: growth is not paused, and the bytes in flight need more connections
+    /// than are open or connecting. If so, counts it as connecting until [`PoolState::finish_attempt`].
+    fn try_reserve_connection(&self) -> bool {
         let pool = self.lock();
         let mut growth = self.state.growth.lock();
         let now = Instant::now();
         let wanted_count = pool.fillable_count().min(self.tcp_connections_max);
         let is_paused = growth.paused_until.is_some_and(|until| now < until);
-        if is_paused || pool.connections.len() + growth.attempt_count >= wanted_count {
+        if is_paused || pool.connections.len() + growth.connecting_count >= wanted_count {
             return false;
         }
-        growth.attempt_count += 1;
+        growth.connecting_count += 1;
         growth.started_at.get_or_insert(now);
         true
     }
@@ -134,8 +135,8 @@ impl PoolState {
     ) -> Option<Weak<PooledConnection>> {
         let mut pool = self.pool.lock();
         let mut growth = self.growth.lock();
-        growth.attempt_count -= 1;
-        if growth.attempt_count == 0 {
+        growth.connecting_count -= 1;
+        if growth.connecting_count == 0 {
             growth.started_at = None;
         }
         if connection.is_none() {

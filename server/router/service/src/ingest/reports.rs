@@ -343,7 +343,7 @@ impl EngineReports {
     }
 
     /// Returns the engine that measurements belong to, if that engine uses Hearth: the one with their id, or else the one
-    /// with their name.
+    /// with their name. Such engines are always in the default routing group, so any other `request.tenant` gives `None`.
     fn find_reporting_engine(
         &self,
         namespace: NamespaceId,
