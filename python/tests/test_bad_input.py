@@ -144,7 +144,7 @@ def test_addresses_are_spelled_as_for_the_command_line(cluster, monkeypatch, spe
     for addr in [text, [text], Settings.read({}).addr, Settings.read({"addr": text}).addr]:
         with hearth.Client(addr, deadline_ms=30_000) as client:
             key = os.urandom(32)
-            client.put([key], [b"block"])
+            client.put_from([key], [b"block"])
             assert list(client.exists([key])) == [True]
 
 
