@@ -18,8 +18,8 @@ use super::world;
 
 /// The port of every node until its address changes.
 pub(crate) const FIRST_PORT: u16 = 7_000;
-/// Stands for the current port of a node, as a host name stands for its current address.
-pub(crate) const CURRENT_PORT: u16 = 0;
+/// Stands for the current port of a node, as a host name stands for its current address. Clients refuse port 0.
+pub(crate) const CURRENT_PORT: u16 = 1;
 /// Timeout of connecting. The simulated network does not retransmit lost packets.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
