@@ -11,6 +11,8 @@ import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
+from google.protobuf.wrappers_pb2 import UInt64Value
+
 from hearth.client import AdapterClient
 from hearth_testkit import Node, until
 from hearth_testkit.kv_events import EventPublisher
@@ -95,6 +97,15 @@ def report_tokens(node: ConsoleNode, model: str, **tokens: int) -> None:
     with AdapterClient(node.addr, deadline_ms=TIMEOUT_MS) as client:
         for totals in [{}, tokens]:
             assert client.report_engine({"process": model, "models": [model], "tokens": totals})
+
+
+def report_slow_node(node: ConsoleNode, slow_node_id: int) -> None:
+    """Sends the lookup of a client that has found another node slow: a key in field 1, and that node's id in field 4."""
+    request = b"\x0a\x20" + bytes(32) + b"\x20" + UInt64Value(value=slow_node_id).SerializeToString()[1:]
+    command = ["curl", "--silent", "--include", "--http2-prior-knowledge", "--header", "content-type: application/grpc"]
+    command += ["--data-binary", "@-", f"http://{node.addr}/hearth.v1.Directory/LookupBlocks"]
+    response = subprocess.run(command, input=len(request).to_bytes(5) + request, stdout=subprocess.PIPE, check=True).stdout
+    assert b"grpc-status: 0" in response, response
 
 
 def find_router(nodes: list[ConsoleNode]) -> ConsoleNode:

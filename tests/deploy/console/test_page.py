@@ -242,7 +242,7 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
     check_accessibility(page, "problems")
 
     second.pause()
-    expect(problems).to_contain_text("Nodes do not answernode-2")
+    expect(problems).to_contain_text("Nodes do not respondnode-2")
     expect(problems).to_contain_text("has no leader")
     second.resume()
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from console_checks import cells, check_all_screens, expect_same_as_status
-from console_nodes import ConsoleNode, find_router, http_status, report_tokens, start_cluster
+from console_nodes import ConsoleNode, find_router, http_status, report_slow_node, report_tokens, start_cluster
 from playwright.sync_api import Page, expect
 
 from hearth_testkit import until
@@ -67,6 +67,22 @@ def test_numbers_are_unknown_without_a_router_and_a_majority(
     find_router(nodes)
     until(lambda: json.loads(survivor.status("-o", "json"))["blocks"] == 40)
     expect_same_as_status(page, survivor)
+
+
+def test_the_warning_about_a_slow_node_names_that_node(
+    hearthd: Path, tmp_path: Path, stack: ExitStack, visit: Callable[..., Page]
+):
+    nodes = start_cluster(stack, hearthd, tmp_path, 3)
+    find_router(nodes)
+    node_ids = {each["node"]["name"]: each["node"]["node_id"] for each in json.loads(nodes[0].status("-o", "json"))["nodes"]}
+    report_slow_node(nodes[1], int(node_ids["node-3"]))
+
+    warning = "node-3 (reported by the clients of node-2)"
+    page = visit(nodes[0].url)
+    expect(page.locator("#problems")).to_contain_text(warning)
+    assert warning in " ".join(nodes[0].status().split())
+    expect_same_as_status(page, nodes[0])
+    check_all_screens(page, "slow-node")
 
 
 def test_the_commands_of_get_started_work_with_tls(hearthd: Path, tmp_path: Path, stack: ExitStack, visit: Callable[..., Page]):
