@@ -39,7 +39,7 @@ bench-python: release-python-package peers-environment
 	HEARTHD="$(RELEASE_DIR)/hearthd" MOONCAKE="$(PEERS_DIR)/venv/bin/python" PYTHONPATH="$(call python_path,$(RELEASE_DIR))" \
 		"$(PYTHON_DIR)/venv/bin/python" -B bench/python/move_blocks.py $(FLAGS)
 
-# Counts the bytes of the stored ends of prompts on the sessions in TRACE.
+# Counts the bytes of the end-of-prompt snapshots on the sessions in TRACE.
 bench-ends: vllm-environment
 	$(PYTHON_TEST_ENV) "$(VLLM_DIR)/venv/bin/python" -B -P bench/python/prompt_ends.py "$(TRACE)"
 

@@ -1,4 +1,4 @@
-"""The ends of prompts (docs/internals/snapshots.md). The stand-in for the model verifies every page that a model would read."""
+"""End-of-prompt snapshots (docs/internals/snapshots.md). The stand-in for the model verifies each page that a model reads."""
 
 import random
 from dataclasses import replace
